@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use rlhf_test_support::Checkpoint;
 
-/// The one that the tests use.
+/// The seed of the checkpoint that the tests use.
 const SEED: u64 = 7;
 
 fn main() -> ExitCode {

@@ -20,7 +20,7 @@ const KV_HEADS: usize = 2;
 const HEAD_DIM: usize = HIDDEN / HEADS;
 const POSITIONS: usize = 128;
 
-/// Turns between `<|im_start|>` and `<|im_end|>`.
+/// A ChatML template.
 const TEMPLATE: &str = "{% for message in messages %}{{'<|im_start|>' + message['role'] + '\\n' + \
      message['content'] + '<|im_end|>' + '\\n'}}{% endfor %}\
      {% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}";
@@ -74,37 +74,39 @@ impl Checkpoint {
         Checkpoint { config, tokenizer_config, tensors: tensors(seed) }
     }
 
-    /// The same body with a scalar head, as a sequence classifier of one label.
+    /// Replaces the LM head with a scalar head: a sequence classifier with one label.
     pub fn with_scalar_head(mut self) -> Self {
         self.tensors.remove("lm_head.weight");
         let mut random = Random(HIDDEN as u64);
         let numbers = (0..HIDDEN).map(|_| 0.1 * random.next()).collect();
         self.tensors.insert("score.weight".into(), (vec![1, HIDDEN], numbers));
+
         self.config["architectures"] = json!(["LlamaForSequenceClassification"]);
         self.config["id2label"] = json!({ "0": "LABEL_0" });
         self.config["label2id"] = json!({ "LABEL_0": 0 });
         self
     }
 
-    /// The same attention with `experts` MLPs a layer, two for each token, whose router is held to spread tokens
-    /// evenly.
+    /// Replaces each MLP with a top-2 MoE of `experts` experts, with a load-balancing loss.
     pub fn with_experts(mut self, experts: usize) -> Self {
         let mut random = Random(experts as u64);
         let mut numbers = |count: usize| (0..count).map(|_| 0.3 * random.next()).collect();
+
         self.tensors.retain(|name, _| !name.contains(".mlp."));
         for layer in 0..LAYERS {
             let mut add = |part: String, shape: [usize; 2]| {
                 let name = format!("model.layers.{layer}.block_sparse_moe.{part}.weight");
-                let drawn = numbers(shape[0] * shape[1]);
-                self.tensors.insert(name, (shape.to_vec(), drawn));
+                let weights = numbers(shape[0] * shape[1]);
+                self.tensors.insert(name, (shape.to_vec(), weights));
             };
             add("gate".into(), [experts, HIDDEN]);
-            for e in 0..experts {
-                add(format!("experts.{e}.w1"), [INTERMEDIATE, HIDDEN]);
-                add(format!("experts.{e}.w2"), [HIDDEN, INTERMEDIATE]);
-                add(format!("experts.{e}.w3"), [INTERMEDIATE, HIDDEN]);
+            for expert in 0..experts {
+                add(format!("experts.{expert}.w1"), [INTERMEDIATE, HIDDEN]);
+                add(format!("experts.{expert}.w2"), [HIDDEN, INTERMEDIATE]);
+                add(format!("experts.{expert}.w3"), [INTERMEDIATE, HIDDEN]);
             }
         }
+
         self.config["architectures"] = json!(["MixtralForCausalLM"]);
         self.config["model_type"] = json!("mixtral");
         self.config["num_local_experts"] = json!(experts);
@@ -114,7 +116,7 @@ impl Checkpoint {
         self
     }
 
-    /// The same attention with MLPs of another width.
+    /// Changes the intermediate size of the MLPs.
     pub fn with_mlps_of(mut self, width: usize) -> Self {
         let mut random = Random(width as u64);
         for (name, (shape, numbers)) in &mut self.tensors {
@@ -133,13 +135,17 @@ impl Checkpoint {
     /// Writes the five files into `dir`, which is made.
     pub fn write(&self, dir: &Path) {
         std::fs::create_dir_all(dir).expect("a folder");
-        let file = |name: &str, value: &Value| {
+        let write_json = |name: &str, value: &Value| {
             std::fs::write(dir.join(name), value.to_string()).expect("a small file");
         };
-        file("config.json", &self.config);
-        file("tokenizer_config.json", &self.tokenizer_config);
-        file("tokenizer.json", &tokenizer());
-        file("generation_config.json", &json!({ "bos_token_id": START, "eos_token_id": END, "pad_token_id": END }));
+        write_json("config.json", &self.config);
+        write_json("tokenizer_config.json", &self.tokenizer_config);
+        write_json("tokenizer.json", &tokenizer());
+        write_json(
+            "generation_config.json",
+            &json!({ "bos_token_id": START, "eos_token_id": END, "pad_token_id": END }),
+        );
+
         let bytes: Vec<(&String, &Vec<usize>, Vec<u8>)> = self
             .tensors
             .iter()
@@ -152,7 +158,8 @@ impl Checkpoint {
             let view = TensorView::new(Dtype::F32, shape.to_vec(), bytes);
             (*name, view.expect("shape and numbers agree"))
         });
-        // Readers of checkpoints want to know who wrote the file.
+
+        // transformers reads the framework from the metadata.
         let metadata = Some([("format".to_string(), "pt".to_string())].into());
         serialize_to_file(views, metadata, &dir.join("model.safetensors")).expect("a small file");
     }
@@ -160,18 +167,21 @@ impl Checkpoint {
 
 fn tensors(seed: u64) -> BTreeMap<String, (Vec<usize>, Vec<f32>)> {
     let mut random = Random(seed);
-    let mut all = BTreeMap::new();
-    let mut add = |name: String, shape: &[usize], around: f32| {
+    let mut tensors = BTreeMap::new();
+    let mut add = |name: String, shape: &[usize], mean: f32| {
         let count = shape.iter().product();
-        // Rows of unit length in the mean.
+        // Each row has an expected squared norm of 1.
         let width = (3.0 / HIDDEN as f32).sqrt();
-        let numbers = (0..count).map(|_| around + width * random.next()).collect();
-        all.insert(name, (shape.to_vec(), numbers));
+        let numbers = (0..count).map(|_| mean + width * random.next()).collect();
+        tensors.insert(name, (shape.to_vec(), numbers));
     };
+
     add("model.embed_tokens.weight".into(), &[VOCAB, HIDDEN], 0.0);
     add("lm_head.weight".into(), &[VOCAB, HIDDEN], 0.0);
     add("model.norm.weight".into(), &[HIDDEN], 1.0);
-    let (queries, keys) = (HEADS * HEAD_DIM, KV_HEADS * HEAD_DIM);
+
+    let queries = HEADS * HEAD_DIM;
+    let keys = KV_HEADS * HEAD_DIM;
     for layer in 0..LAYERS {
         let name = |part: &str| format!("model.layers.{layer}.{part}.weight");
         add(name("input_layernorm"), &[HIDDEN], 1.0);
@@ -184,7 +194,7 @@ fn tensors(seed: u64) -> BTreeMap<String, (Vec<usize>, Vec<f32>)> {
         add(name("mlp.up_proj"), &[INTERMEDIATE, HIDDEN], 0.0);
         add(name("mlp.down_proj"), &[HIDDEN, INTERMEDIATE], 0.0);
     }
-    all
+    tensors
 }
 
 /// SplitMix64 (Steele et al., 2014).
@@ -208,13 +218,14 @@ fn tokenizer() -> Value {
     for (id, symbol) in byte_symbols().into_iter().enumerate() {
         vocab.insert(symbol.to_string(), id.into());
     }
+
     let special = |id: usize, content: &str| {
         json!({
             "id": id, "content": content, "special": true, "single_word": false,
             "lstrip": false, "rstrip": false, "normalized": false,
         })
     };
-    let bytes = json!({
+    let byte_level = json!({
         "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": true,
     });
     json!({
@@ -223,9 +234,9 @@ fn tokenizer() -> Value {
         "padding": null,
         "added_tokens": [special(START, "<|im_start|>"), special(END, "<|im_end|>")],
         "normalizer": null,
-        "pre_tokenizer": bytes,
+        "pre_tokenizer": byte_level,
         "post_processor": null,
-        "decoder": bytes,
+        "decoder": byte_level,
         "model": {
             "type": "BPE", "dropout": null, "unk_token": null, "continuing_subword_prefix": null,
             "end_of_word_suffix": null, "fuse_unk": false, "byte_fallback": false,

@@ -11,7 +11,7 @@ use serde_json::Value;
 pub struct Request {
     pub method: String,
     pub path: String,
-    /// By their names in lower case.
+    /// Headers, keyed by their lower-case names.
     pub headers: HashMap<String, String>,
     pub body: Vec<u8>,
 }
@@ -25,10 +25,16 @@ impl Request {
         let headers = head.iter().filter_map(|line| line.split_once(": "));
         let headers: HashMap<String, String> =
             headers.map(|(name, value)| (name.to_lowercase(), value.into())).collect();
-        let mut body = vec![0; headers.get("content-length").map_or(Some(0), |n| n.parse().ok())?];
+
+        let length = match headers.get("content-length") {
+            Some(length) => length.parse().ok()?,
+            None => 0,
+        };
+        let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
-        let mut words = head.first()?.split(' ');
-        Some(Request { method: words.next()?.into(), path: words.next()?.into(), headers, body })
+
+        let mut request_line = head.first()?.split(' ');
+        Some(Request { method: request_line.next()?.into(), path: request_line.next()?.into(), headers, body })
     }
 
     /// The body as JSON; null if it is none.
@@ -43,7 +49,7 @@ pub enum Reply {
     Json(Value),
     /// A status, lines of headers, and a body.
     Raw(u16, &'static str, String),
-    /// Nothing, until the client gives up.
+    /// No response: the connection stays open until the client closes it.
     Silence,
 }
 
@@ -78,12 +84,12 @@ pub fn serve_connections(
 /// Starts a server of JSON, and returns its URL.
 pub fn serve(answer: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> String {
     serve_connections(move |request, mut stream| {
-        let (status, more, body) = match answer(&request) {
+        let (status, headers, body) = match answer(&request) {
             Reply::Json(value) => (200, "", value.to_string()),
-            Reply::Raw(status, more, body) => (status, more, body),
+            Reply::Raw(status, headers, body) => (status, headers, body),
             Reply::Silence => return stream.read(&mut [0]).map(drop),
         };
-        let head = head(status, &format!("content-type: application/json\r\n{more}"), body.len());
+        let head = head(status, &format!("content-type: application/json\r\n{headers}"), body.len());
         stream.write_all((head + &body).as_bytes())
     })
 }

@@ -30,6 +30,6 @@ pub fn variable(name: &str) -> String {
 
 /// The folder of Cargo's profile, such as `target/quick`.
 fn profile_folder() -> PathBuf {
-    let own = std::env::current_exe().expect("a test knows its path");
-    own.ancestors().nth(2).expect("tests are in target/PROFILE/deps").into()
+    let test_executable = std::env::current_exe().expect("a test knows its path");
+    test_executable.ancestors().nth(2).expect("tests are in target/PROFILE/deps").into()
 }

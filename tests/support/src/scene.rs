@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::{Checkpoint, profile_folder};
 
-/// A folder in which `rlhf` runs. It goes away with the value.
+/// A temporary folder in which `rlhf` runs, deleted on drop.
 #[derive(Debug)]
 pub struct Scene {
     folder: TempDir,
@@ -25,7 +25,7 @@ pub(crate) enum Ranks {
     Scripted,
 }
 
-/// What a command did.
+/// The exit code and the output of a finished command.
 #[derive(Debug)]
 pub struct Ran {
     /// The exit code; -1 for a process that a signal ended.
@@ -97,7 +97,7 @@ impl Scene {
         std::fs::read(self.path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
     }
 
-    /// The objects of a file with one a line.
+    /// Parses a JSON Lines file.
     pub fn lines(&self, name: &str) -> Vec<Value> {
         let text = self.read(name);
         let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|e| panic!("{name}: {e}: {line}"));
@@ -111,17 +111,18 @@ impl Scene {
         lines
     }
 
-    /// `rlhf WORDS`, in the folder, without a hub, and by default on the CPU.
-    pub fn command(&self, words: &[&str]) -> Command {
+    /// The command `rlhf ARGS`, in the folder, without a hub, and by default on the CPU.
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(executable("rlhf"));
         command
-            .args(words)
+            .args(args)
             .current_dir(self.folder.path())
             .env("RLHF_CACHE", self.path("cache"))
             .env("HF_HUB_CACHE", self.path("hub"))
             .env("HF_HUB_OFFLINE", "1")
             .env("RLHF_DEVICE", "cpu")
             .env_remove("HF_ENDPOINT");
+
         match self.ranks {
             Ranks::Real => command.env("NO_COLOR", "1").env_remove("RLHF_RANK"),
             Ranks::Scripted => command
@@ -132,31 +133,31 @@ impl Scene {
         command
     }
 
-    /// Runs `rlhf WORDS` to its end.
-    pub fn rlhf(&self, words: &[&str]) -> Ran {
-        let output = self.command(words).output();
+    /// Runs `rlhf ARGS` to its end.
+    pub fn rlhf(&self, args: &[&str]) -> Ran {
+        let output = self.command(args).output();
         ran(output.expect("rlhf starts"))
     }
 
-    /// Runs `rlhf run WORDS` and expects it to succeed. One thread unless the words say otherwise: on a
+    /// Runs `rlhf run ARGS` and expects it to succeed. Uses one thread unless `args` has `--threads`: on a
     /// tiny model the threads of several tests only wait for each other.
-    pub fn train(&self, words: &[&str]) -> Ran {
-        let mut words: Vec<&str> = ["run"].iter().chain(words).copied().collect();
-        if !words.contains(&"--threads") {
-            words.extend(["--threads", "1"]);
+    pub fn train(&self, args: &[&str]) -> Ran {
+        let mut args: Vec<&str> = ["run"].iter().chain(args).copied().collect();
+        if !args.contains(&"--threads") {
+            args.extend(["--threads", "1"]);
         }
-        let ran = self.rlhf(&words);
+        let ran = self.rlhf(&args);
         assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
         ran
     }
 
-    /// Starts `rlhf WORDS` and gives its standard output line by line.
-    pub fn start(&self, words: &[&str]) -> Running {
-        let mut command = self.command(words);
+    /// Starts `rlhf ARGS` and gives its standard output line by line.
+    pub fn start(&self, args: &[&str]) -> Running {
+        let mut command = self.command(args);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.expect("rlhf starts");
         let out = child.stdout.take().expect("the output is a pipe");
-        Running { child, out: BufReader::new(out), seen: String::new(), noticed: String::new() }
+        Running { child, out: BufReader::new(out), stdout_so_far: String::new(), stderr_so_far: String::new() }
     }
 }
 
@@ -165,18 +166,18 @@ impl Scene {
 pub struct Running {
     child: Child,
     out: BufReader<std::process::ChildStdout>,
-    seen: String,
-    noticed: String,
+    stdout_so_far: String,
+    stderr_so_far: String,
 }
 
 impl Running {
-    /// Reads standard output up to a line that `wanted` takes.
+    /// Reads standard output up to the first line that satisfies `wanted`.
     pub fn wait_for(&mut self, wanted: impl Fn(&str) -> bool) {
         loop {
             let mut line = String::new();
             let read = self.out.read_line(&mut line).expect("the output is text");
-            assert!(read > 0, "the output ended:\n{}", self.seen);
-            self.seen += &line;
+            assert!(read > 0, "the output ended:\n{}", self.stdout_so_far);
+            self.stdout_so_far += &line;
             if wanted(&line) {
                 return;
             }
@@ -186,15 +187,15 @@ impl Running {
     /// Reads standard error up to a text.
     pub fn wait_for_notice(&mut self, wanted: &str) {
         let errors = self.child.stderr.as_mut().expect("the errors are a pipe");
-        while !self.noticed.ends_with(wanted) {
+        while !self.stderr_so_far.ends_with(wanted) {
             let mut byte = [0];
             let read = errors.read(&mut byte).expect("the errors can be read");
-            assert!(read > 0, "the errors ended:\n{}", self.noticed);
-            self.noticed.push(byte[0].into());
+            assert!(read > 0, "the errors ended:\n{}", self.stderr_so_far);
+            self.stderr_so_far.push(byte[0].into());
         }
     }
 
-    /// What Ctrl-C sends.
+    /// Sends SIGINT, as Ctrl-C does.
     pub fn interrupt(&self) {
         self.signal("INT");
     }
@@ -205,7 +206,7 @@ impl Running {
         assert!(status.is_ok_and(|s| s.success()), "the signal is sent");
     }
 
-    /// The number of its process.
+    /// The process id.
     pub fn id(&self) -> String {
         self.child.id().to_string()
     }
@@ -217,11 +218,11 @@ impl Running {
 
     /// Waits for the end.
     pub fn end(mut self) -> Ran {
-        self.out.read_to_string(&mut self.seen).expect("the output is text");
+        self.out.read_to_string(&mut self.stdout_so_far).expect("the output is text");
         let output = self.child.wait_with_output().expect("it ends");
         let mut ran = ran(output);
-        ran.out = self.seen;
-        ran.err.insert_str(0, &self.noticed);
+        ran.out = self.stdout_so_far;
+        ran.err.insert_str(0, &self.stderr_so_far);
         ran
     }
 }
@@ -235,7 +236,7 @@ pub fn ran(output: Output) -> Ran {
     }
 }
 
-/// An executable of the workspace: beside the folder of the test's own.
+/// The path of one of the workspace's executables, in the test's own Cargo profile.
 pub fn executable(name: &str) -> PathBuf {
     let path = profile_folder().join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
     assert!(path.is_file(), "`{}` is missing; ./test builds it", path.display());

@@ -9,18 +9,18 @@ data held = jsonl("held.jsonl") { m: int from "answer" }
 model policy = causal("./model", optim: adamw(1e-5))
 "#;
 
-fn logs(scene: &Scene, program: &str, expected: &[(&str, &[f64])]) {
+fn assert_run_logs(scene: &Scene, program: &str, expected: &[(&str, &[f64])]) {
     scene.write("mine.rlhf", &format!("{ITEMS}{program}"));
     scene.train(&["mine.rlhf", "--out", "run"]);
-    has(scene, expected);
+    assert_metrics(scene, expected);
 }
 
-fn has(scene: &Scene, expected: &[(&str, &[f64])]) {
+fn assert_metrics(scene: &Scene, expected: &[(&str, &[f64])]) {
     for (name, expected) in expected {
         let lines = scene.metrics("run", "step");
-        let found: Vec<f64> =
+        let actual: Vec<f64> =
             lines.iter().filter_map(|line| line["metrics"][name].as_f64()).map(|x| (x * 1e4).round() / 1e4).collect();
-        assert_eq!(&found, expected, "{name}");
+        assert_eq!(&actual, expected, "{name}");
     }
 }
 
@@ -36,7 +36,7 @@ fn rounds_read_rows_up_to_the_limit_and_advance_the_cursor() {
       }
       log read: sum(n)
     }";
-    logs(
+    assert_run_logs(
         &Scene::new(),
         program,
         &[
@@ -55,7 +55,7 @@ fn where_filters_rows_by_columns_and_states() {
       next seen = if n > 2 then 1 else 0
       log n: sum(n), m: sum(held.m)
     }";
-    logs(&Scene::new(), program, &[("n", &[9.0, 25.0, 4.0, 4.0]), ("m", &[3.0, 16.0, 3.0, 16.0])]);
+    assert_run_logs(&Scene::new(), program, &[("n", &[9.0, 25.0, 4.0, 4.0]), ("m", &[3.0, 16.0, 3.0, 16.0])]);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn where_with_too_few_rows_warns_once() {
     scene.write("mine.rlhf", &format!("{ITEMS}{program}"));
     let ran = scene.train(&["mine.rlhf", "--out", "run"]);
     assert_eq!(ran.err.matches("this condition").count(), 1, "{}", ran.err);
-    has(&scene, &[("n", &[38.0, 38.0])]);
+    assert_metrics(&scene, &[("n", &[38.0, 38.0])]);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn top_chooses_rows_of_a_rollout_and_minibatches_count_them() {
       }
       log long: sum(size, D), third: quantile(n, B, 0.7), mark: mean(number(question, otherwise: n))
     }";
-    logs(
+    assert_run_logs(
         &Scene::new(),
         program,
         &[("squared", &[4.0]), ("others", &[1.0]), ("long", &[3.0]), ("third", &[6.5]), ("mark", &[7.3333])],
@@ -103,7 +103,7 @@ fn split_steps_keep_their_tokens_and_can_be_resampled() {
       log again: max(abs(first(on.logp, W) - first(parts.logp, U))), parts: max(len(parts, P))
       log middle: mean(quantile(index(T), T, 0.25))
     }"#;
-    logs(
+    assert_run_logs(
         &Scene::new(),
         program,
         &[
@@ -123,17 +123,17 @@ fn text_reward_falls_back_to_otherwise() {
     scene.write("say.py", "def say(n):\n    return 'é' * n if n > 2 else 0\n");
     let program = r#"reward say(n: int) -> text = python("say.py:say", timeout: 60, otherwise: "?")
     step over sums[B: 2], iterations: 1, shuffle: false { log letters: sum(chars(say(n))) }"#;
-    logs(&scene, program, &[("letters", &[6.0])]);
+    assert_run_logs(&scene, program, &[("letters", &[6.0])]);
 }
 
 #[test]
 fn maths_equal_accepts_equivalent_notations() {
     let scene = Scene::new();
-    let said =
+    let responses =
         ["0.5", r"50\%", r"So it is $\frac{2}{4}$.", r"\boxed{1/2}", "The answer is 0.5.", "12", r"\frac13", "no idea"];
     scene.write(
         "said.jsonl",
-        &said.map(|t| format!("{}\n", serde_json::json!({"t": t, "answer": r"\frac12"}))).concat(),
+        &responses.map(|t| format!("{}\n", serde_json::json!({"t": t, "answer": r"\frac12"}))).concat(),
     );
     scene.write(
         "mine.rlhf",
@@ -141,8 +141,9 @@ fn maths_equal_accepts_equivalent_notations() {
     reward equal(t: text, answer: text) -> bool = python("std.maths:equal", timeout: 60, otherwise: 0)
     step over said[B: 1], epochs: 1, shuffle: false { log equal: sum(equal(t, answer)) }"#,
     );
+
     let python = std::env::var("RLHF_TOOLS_PYTHON").expect("./test sets it");
     let ran = scene.command(&["run", "mine.rlhf", "--out", "run"]).env("RLHF_PYTHON", python).output().unwrap();
     assert!(ran.status.success(), "{ran:?}");
-    has(&scene, &[("equal", &[1.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0, 0.0])]);
+    assert_metrics(&scene, &[("equal", &[1.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0, 0.0])]);
 }

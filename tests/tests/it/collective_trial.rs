@@ -23,7 +23,7 @@ fn run(scene: &Scene, variables: Variables, program: &str, out: &str) -> Ran {
 }
 
 /// All that a run has printed, without the breaks and margins of its diagnostics.
-fn said(ran: &Ran) -> String {
+fn unwrapped_output(ran: &Ran) -> String {
     let words = ran.out.split_whitespace().chain(ran.err.split_whitespace());
     Vec::from_iter(words.filter(|word| *word != "│")).join(" ")
 }
@@ -39,12 +39,12 @@ fn metrics(scene: &Scene, out: &str) -> Vec<Value> {
 }
 
 /// Asserts that a run with these variables warns once, for this reason, and has the numbers of the run `nccl`.
-fn assert_gives_way(scene: &Scene, variables: Variables, reason: &str) {
+fn assert_falls_back(scene: &Scene, variables: Variables, reason: &str) {
     let out = &format!("{} {}", variables.len(), variables[0].1);
     let ran = run(scene, &[variables, &[SYMMETRIC]].concat(), DENSE, out);
-    let said = said(&ran);
-    assert_eq!((ran.code, said.matches("R409").count()), (0, 1), "{said}");
-    assert!(said.contains(&format!("`symmetric_all_reduce` {reason}")), "{said}");
+    let output = unwrapped_output(&ran);
+    assert_eq!((ran.code, output.matches("R409").count()), (0, 1), "{output}");
+    assert!(output.contains(&format!("`symmetric_all_reduce` {reason}")), "{output}");
     assert_eq!(fallbacks(scene, out), json!({ "symmetric_all_reduce": "faulty" }));
     assert_eq!(metrics(scene, out), metrics(scene, "nccl"), "{out}");
 }
@@ -55,7 +55,7 @@ fn symmetric_all_reduce_falls_back_after_a_stale_sum() {
     let stale = (LINK, "symmetric:stale");
     // Without the opt-in, the fault does no harm.
     run(&scene, &[stale, NO_TRIAL], DENSE, "nccl");
-    assert_gives_way(&scene, &[stale], "gave wrong results");
+    assert_falls_back(&scene, &[stale], "gave wrong results");
 
     // Without the trial it does, so decoding really takes this path.
     run(&scene, &[stale, SYMMETRIC, NO_TRIAL], DENSE, "untried");
@@ -68,12 +68,12 @@ fn slow_symmetric_all_reduce_falls_back_after_a_refusal_or_a_hang() {
     run(&scene, &[NO_TRIAL], DENSE, "nccl");
 
     let refusal = "failed (rank 1: CUDA driver error: operation not supported)";
-    assert_gives_way(&scene, &[(LINK, "symmetric:refuse")], refusal);
+    assert_falls_back(&scene, &[(LINK, "symmetric:refuse")], refusal);
 
     let impatient = (HUNG_CHECK, "symmetric_all_reduce");
-    assert_gives_way(&scene, &[(LINK, "symmetric:hang"), impatient], "hung (no result within 2 s)");
+    assert_falls_back(&scene, &[(LINK, "symmetric:hang"), impatient], "hung (no result within 2 s)");
     // The ranks' own rendezvous may hang too, on a machine that has passed before.
-    assert_gives_way(&scene, &[(LINK, "symmetric:hang"), impatient, NO_TRIAL], "failed (rank");
+    assert_falls_back(&scene, &[(LINK, "symmetric:hang"), impatient, NO_TRIAL], "failed (rank");
 }
 
 #[test]
@@ -83,9 +83,9 @@ fn slow_symmetric_all_reduce_matches_the_cpu_and_is_checked_once() {
     let variables = [SYMMETRIC, ("NCCL_HOSTID", &*new_machine), ("TORCH_SYMM_MEM_DISABLE_MULTICAST", "1")];
 
     for (program, out, trials) in [(DENSE, "dense", 1), (MOE, "moe", 0)] {
-        let said = said(&run(&scene, &variables, program, out));
-        assert!(said.contains("all-reduce in symmetric memory") && !said.contains("R409"), "{said}");
-        assert_eq!(said.matches("check the collectives").count(), trials, "{said}");
+        let output = unwrapped_output(&run(&scene, &variables, program, out));
+        assert!(output.contains("all-reduce in symmetric memory") && !output.contains("R409"), "{output}");
+        assert_eq!(output.matches("check the collectives").count(), trials, "{output}");
         assert_eq!(fallbacks(&scene, out), json!({}));
 
         scene.train(&[program, "--no-save", "--out", &format!("cpu of {out}")]);
@@ -98,19 +98,19 @@ fn collective_trial_refuses_wrong_sums_and_unknown_all_reduces() {
     let scene = scene();
     let ran = run(&scene, &[(LINK, "nccl:wrong")], DENSE, "wrong");
     assert!(ran.code == 1 && ran.err.contains("R426"), "{}", ran.err);
-    assert_eq!(said(&ran).matches("`all_reduce` gave wrong results").count(), 1, "{}", ran.err);
+    assert_eq!(unwrapped_output(&ran).matches("`all_reduce` gave wrong results").count(), 1, "{}", ran.err);
 
     let ran = run(&scene, &[("RLHF_ALL_REDUCE", "fast"), NO_TRIAL], DENSE, "unknown");
-    assert!(ran.code == 1 && said(&ran).contains("`fast`, which is no all-reduce"), "{}", ran.err);
+    assert!(ran.code == 1 && unwrapped_output(&ran).contains("`fast`, which is no all-reduce"), "{}", ran.err);
 }
 
 #[test]
 fn slow_collective_trial_times_out_and_suggests_workarounds() {
     let ran = run(&scene(), &[(LINK, "nccl:hang"), (HUNG_CHECK, "all_reduce")], DENSE, "hung");
-    let said = said(&ran);
-    assert_eq!(ran.code, 1, "{said}");
+    let output = unwrapped_output(&ran);
+    assert_eq!(ran.code, 1, "{output}");
     for part in ["R426", "`all_reduce` hung (no result within 2 s)", "raise `--patience`", "`RLHF_DOCTOR=off`"] {
-        assert!(said.contains(part), "{part} is not in: {said}");
+        assert!(output.contains(part), "{part} is not in: {output}");
     }
 }
 
@@ -118,8 +118,8 @@ fn slow_collective_trial_times_out_and_suggests_workarounds() {
 fn slow_collective_trial_failure_falls_back_to_the_cpu_if_no_device_is_set() {
     let words = ["run", DENSE, "--threads", "1", "--layout", "t2", "--no-save"];
     let ran = on_gpu(&scene(), &[TWO_GPUS, ("RLHF_DEVICE", ""), (LINK, "nccl:wrong")], &words);
-    let said = said(&ran);
-    assert!(ran.code == 0 && said.contains("using the CPU") && said.contains("gave wrong results"), "{said}");
+    let output = unwrapped_output(&ran);
+    assert!(ran.code == 0 && output.contains("using the CPU") && output.contains("gave wrong results"), "{output}");
 }
 
 #[test]

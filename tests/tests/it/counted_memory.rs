@@ -25,7 +25,7 @@ step over sums[B: 4], iterations: 9 {
 }
 "#;
 
-/// Llama 3 8B, all of whose weights are a hole in their file.
+/// Writes a checkpoint with the shape of Llama 3 8B, whose weights are a sparse file.
 fn write_large(scene: &Scene) {
     let mut checkpoint = Checkpoint::new(0);
     let sizes = [
@@ -42,12 +42,14 @@ fn write_large(scene: &Scene) {
         checkpoint.config[key] = size.into();
     }
     checkpoint.write(&scene.path("large"));
+
     let layout = ParameterMap::new(&Config::load(&scene.path("large")).expect("a shape"), &ModelShard::WHOLE);
-    let tensors = layout.parameters.iter().map(|p| {
-        let bytes = [2 * p.slot.offset, 2 * (p.slot.offset + p.slot.len())];
-        (p.name.clone(), json!({ "dtype": "BF16", "shape": p.slot.shape, "data_offsets": bytes }))
+    let tensors = layout.parameters.iter().map(|parameter| {
+        let bytes = [2 * parameter.slot.offset, 2 * (parameter.slot.offset + parameter.slot.len())];
+        (parameter.name.clone(), json!({ "dtype": "BF16", "shape": parameter.slot.shape, "data_offsets": bytes }))
     });
     let header = Value::from(tensors.collect::<Map<_, _>>()).to_string();
+
     let mut file = File::create(scene.path("large/model.safetensors")).expect("a file");
     file.write_all(&[&header.len().to_le_bytes(), header.as_bytes()].concat()).expect("room");
     file.set_len(8 + header.len() as u64 + 2 * layout.len() as u64).expect("a hole");
@@ -58,6 +60,7 @@ fn slow_lora_on_8b_fits_24_gb_and_matches_the_forecast() {
     let scene = Scene::new();
     write_large(&scene);
     scene.write("grpo.rlhf", GRPO);
+
     // Passes are as large as the card allows, so it has the 24 GB.
     let mut command = scene.command(&["run", "grpo.rlhf", "--device", "cuda", "--json", "--out", "run"]);
     command
@@ -66,11 +69,13 @@ fn slow_lora_on_8b_fits_24_gb_and_matches_the_forecast() {
         .env("RLHF_DOCTOR", "off")
         .env("RLHF_GPU_IDLE", "1");
     let mut child = command.stdout(Stdio::piped()).spawn().expect("rlhf starts");
+
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     let mut steps = lines.filter_map(|line| serde_json::from_str::<Value>(&line.ok()?).ok());
     let step = steps.find(|line| line["event"] == "iteration");
-    // It would save 16 GB.
+    // Kill the run before it saves 16 GB.
     child.kill().and_then(|()| child.wait()).expect("it ends");
+
     let step = step.expect("an iteration");
     assert_eq!(step["metrics"]["length"], 1024.0);
     let job: Value = serde_json::from_str(&scene.read("run/job.json")).expect("JSON");

@@ -43,23 +43,26 @@ fn only_rank_matches_real_counts_and_leaves_no_checkpoint() {
     let scene = scene(EVEN);
     let run = ["main.rlhf", "--iterations", "2", "--out"];
     scene.train(&[&run[..], &["all"]].concat());
-    let all = Vec::from_iter((0..4).map(|rank| counts(&scene, "all", rank)));
-    let moved = all.iter().map(|rank| rank.calls["move policy"].weight_bytes);
+    let real_counts = Vec::from_iter((0..4).map(|rank| counts(&scene, "all", rank)));
+    let moved = real_counts.iter().map(|rank| rank.calls["move policy"].weight_bytes);
     assert_eq!(scene.metrics("all", "step")[1]["moved_bytes"], moved.sum::<u64>());
 
     for rank in [0, 3] {
         let out = rank.to_string();
         scene.train(&[&run[..], &[&out, "--only-rank", &out]].concat());
-        let (alone, real) = (counts(&scene, &out, rank), &all[rank]);
-        let of_models = |counts: Counts| Counts { value_bytes: 0, text_tokens: 0, ..counts };
+        let alone = counts(&scene, &out, rank);
+        let real = &real_counts[rank];
+        let model_counts = |counts: Counts| Counts { value_bytes: 0, text_tokens: 0, ..counts };
         for call in ["roll", "ref", "train policy", "move policy"] {
-            let [alone, real] = [&alone, real].map(|counts| of_models(counts.calls[call]));
+            let [alone, real] = [&alone, real].map(|counts| model_counts(counts.calls[call]));
             assert_eq!(alone, real, "`{call}` on rank {rank}");
             assert!(real.bytes() > 0, "`{call}` on rank {rank}");
         }
+
         // It saves after both iterations, and the whole run after the last.
         assert_eq!(alone.saved_bytes, 2 * real.saved_bytes);
         assert!(alone.peak_memory >= alone.idle_memory && alone.idle_memory > 0);
+
         for name in ["policy", "resume-state"] {
             assert!(scene.path(&format!("all/{name}")).is_dir());
             assert!(!scene.path(&format!("{out}/{name}")).exists());
@@ -149,7 +152,8 @@ eval every 1 over held {
 
 /// Runs a model under a layout, and holds the planner's counts for that run's lengths to those of every rank.
 fn assert_planned(scene: &Scene, model: &str, layout: &str) {
-    let (base, out) = (format!("base=./{model}"), format!("{model}-{layout}"));
+    let base = format!("base=./{model}");
+    let out = format!("{model}-{layout}");
     let rlhf = |verb: &str, flags: &[&str]| {
         let mut command = scene.command(&[verb, "main.rlhf", &base, "--layout", layout]);
         let ran = command.args(flags).env("RLHF_TEST_SIZES", "small").output();
@@ -157,17 +161,20 @@ fn assert_planned(scene: &Scene, model: &str, layout: &str) {
         assert!(ran.status.success(), "{out}: {ran:?}");
         ran.stdout
     };
+
     rlhf("run", &["--out", &out, "--threads", "1", "--no-save"]);
     let plan = rlhf("plan", &["--like", &out, "--json"]);
     let plan: Value = serde_json::from_slice(&plan).expect("a plan as JSON");
+
     let ranks = layout.parse::<Layout>().expect("a layout").ranks();
     let planned = plan["counts"].as_array().expect("a list");
     assert_eq!(planned.len(), 2 * ranks, "{out}");
     for entry in planned {
-        let (call, rank) = (entry["call"].as_str(), entry["rank"].as_u64());
-        let (call, rank) = call.zip(rank).expect("a call and a rank");
+        let call = entry["call"].as_str().expect("a call");
+        let rank = entry["rank"].as_u64().expect("a rank");
         let counted = json!(counts(scene, &out, rank as usize).calls[call]);
         assert!(counted["micro_batches"].as_u64() > Some(1), "{out}");
+
         let fields = ["micro_batches", "tokens", "gathers", "weight_bytes"];
         assert_eq!(
             fields.map(|field| (field, &entry[field])),
@@ -203,6 +210,7 @@ fn slow_planner_counts_match_under_twelve_layouts() {
     tied.tensors.remove("lm_head.weight");
     tied.write(&scene.path("tied"));
     Checkpoint::new(7).with_experts(4).write(&scene.path("moe"));
+
     let plans: [(&str, &[&str]); 3] = [
         ("model", &["d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4c2z1", "d2m1z2"]),
         ("tied", &["d2p2z1", "t2p2"]),
@@ -217,18 +225,19 @@ fn slow_planner_counts_match_under_twelve_layouts() {
 
 #[test]
 fn frozen_model_has_its_own_context_parallelism() {
-    for (of_anchor, of_policy) in [(2, 1), (1, 2)] {
+    for (anchor_cp, policy_cp) in [(2, 1), (1, 2)] {
         let scene = scene(&format!(
             "{UNEVEN}
 place both on cluster(gpus: 2) {{
   roll on gpus(0, 2) {{ dp: 2 }}
-  ref on gpus(0, 2) {{ dp: 2, cp: {of_anchor} }}
-  train policy on gpus(0, 2) {{ dp: 2, cp: {of_policy} }}
+  ref on gpus(0, 2) {{ dp: 2, cp: {anchor_cp} }}
+  train policy on gpus(0, 2) {{ dp: 2, cp: {policy_cp} }}
 }}"
         ));
         scene.train(&["main.rlhf", "--out", "run", "--no-save"]);
+
         let calls = counts(&scene, "run", 0).calls;
         let gathers_keys = ["ref", "train policy"].map(|call| calls[call].activation_bytes > 0);
-        assert_eq!(gathers_keys, [of_anchor > 1, of_policy > 1]);
+        assert_eq!(gathers_keys, [anchor_cp > 1, policy_cp > 1]);
     }
 }

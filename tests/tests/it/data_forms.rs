@@ -35,25 +35,30 @@ fn conversation_trains_only_on_assistant_tokens() {
     );
     scene.write("sft.rlhf", &text);
     scene.train(&["sft.rlhf", "--out", "run"]);
+
     // Bytes, and an end token for each turn; then the line ends, and the user's turn between two answers.
-    let said = (5 + 1) + (7 + 1) + (1 + 1);
-    assert_eq!(metric(&scene, "run", "said"), f64::from(said));
-    let user = 1 + "user\n".len() + 3 + 1 + 1 + 1 + "assistant\n".len();
-    assert_eq!(metric(&scene, "run", "all"), (said as usize + 3 + user) as f64);
+    let assistant_tokens = (5 + 1) + (7 + 1) + (1 + 1);
+    assert_eq!(metric(&scene, "run", "said"), f64::from(assistant_tokens));
+    let user_tokens = 1 + "user\n".len() + 3 + 1 + 1 + 1 + "assistant\n".len();
+    assert_eq!(metric(&scene, "run", "all"), (assistant_tokens as usize + 3 + user_tokens) as f64);
 }
 
 #[test]
 fn implicit_prompt_matches_explicit_prompt() {
     let scene = Scene::new();
     let message = |role: &str, text: &str| format!("{{\"role\": \"{role}\", \"content\": \"{text}\"}}");
-    let (mut explicit, mut implicit) = (String::new(), String::new());
-    for (q, good, bad) in [("1 + 1", "2", "3"), ("2 + 2", "four", "five")] {
-        let (q, good, bad) = (message("user", q), message("assistant", good), message("assistant", bad));
-        explicit += &format!("{{\"prompt\": [{q}], \"chosen\": [{good}], \"rejected\": [{bad}]}}\n");
-        implicit += &format!("{{\"chosen\": [{q}, {good}], \"rejected\": [{q}, {bad}]}}\n");
+    let mut explicit = String::new();
+    let mut implicit = String::new();
+    for (question, good, bad) in [("1 + 1", "2", "3"), ("2 + 2", "four", "five")] {
+        let question = message("user", question);
+        let good = message("assistant", good);
+        let bad = message("assistant", bad);
+        explicit += &format!("{{\"prompt\": [{question}], \"chosen\": [{good}], \"rejected\": [{bad}]}}\n");
+        implicit += &format!("{{\"chosen\": [{question}, {good}], \"rejected\": [{question}, {bad}]}}\n");
     }
     scene.write("explicit.jsonl", &explicit);
     scene.write("implicit.jsonl", &implicit);
+
     let loss = "w = sum(logp(policy, win), W)\n    l = sum(logp(policy, lose), L)\n    \
                 minimize -mean(log_sigmoid(w - l))\n    log margin: mean(w - l)";
     let explicit = program(
@@ -69,13 +74,16 @@ fn implicit_prompt_matches_explicit_prompt() {
            lose = answer(p, remove_prefix(rejected, p))[L: ..32]\n  log length: mean(len(win, W))",
         loss,
     );
+
     scene.write("explicit.rlhf", &explicit);
     scene.write("implicit.rlhf", &implicit);
     for name in ["explicit", "implicit"] {
         scene.train(&[&format!("{name}.rlhf"), "--out", name]);
     }
+
     for name in ["margin", "length", "policy.loss"] {
-        let (a, b) = (metric(&scene, "explicit", name), metric(&scene, "implicit", name));
+        let a = metric(&scene, "explicit", name);
+        let b = metric(&scene, "implicit", name);
         assert_eq!(a, b, "{name}");
     }
     // One byte and four bytes, each with the end token and the line end.
@@ -105,6 +113,7 @@ fn command_and_trl_rewards_sum_with_weights() {
          \x20   assert all(p[0]['role'] == 'user' for p in prompts)\n\
          \x20   return [None if len(a) == 1 else 1.0 for a in answer]\n",
     );
+
     let data = "data rows = jsonl(\"sums.jsonl\") { question: text, answer: text }\n\
                 reward long(response: text, answer: text) -> float = command(\"python3 score.py\", timeout: 60)\n\
                 reward right(prompt: chat, completion: text, answer: text) -> float = \
@@ -116,6 +125,7 @@ fn command_and_trl_rewards_sum_with_weights() {
     let loss = "ratio = exp(logp(policy, roll) - roll.logp)\n    minimize -mean(mean(ratio * r, T), [B, G])";
     scene.write("pg.rlhf", &program(data, body, loss).replace("B: 2", "B: 6"));
     scene.train(&["pg.rlhf", "--out", "run"]);
+
     assert_eq!(metric(&scene, "run", "off"), 0.0);
     // One of six sums has two digits.
     let mean = (5.0 * 0.5 + 3.0) / 6.0;
@@ -133,10 +143,11 @@ fn conversation_without_an_answer_is_refused_before_training() {
         "minimize -mean(logp(policy, talk))",
     );
     scene.write("sft.rlhf", &text);
+
     let ran = scene.rlhf(&["run", "sft.rlhf", "--threads", "1"]);
     assert_eq!(ran.code, 1);
-    let said = format!("{}{}", ran.out, ran.err);
-    assert!(said.contains("row 2 has no response: `messages` has no assistant message"), "{said}");
+    let output = format!("{}{}", ran.out, ran.err);
+    assert!(output.contains("row 2 has no response: `messages` has no assistant message"), "{output}");
 }
 
 #[test]
@@ -150,7 +161,8 @@ fn suggested_column_type_fixes_a_refused_cell() {
     let data = |columns: &str| format!("data rows = jsonl(\"rows.jsonl\") {{ q: text, {columns} }}");
     let body = |log: &str| format!("  gold = answer(q, \"2\")[W: ..8]\n  log as_told: {log}");
     let minimize = "minimize -mean(logp(policy, gold))";
-    for (refused, told, log, expected) in [
+
+    for (refused, suggested, log, expected) in [
         ("label: bool", "label: text", "mean(if label == \"good\" then 1 else 0)", 0.5),
         ("n: float", "n: text", "mean(number(n))", 1000.0),
         ("m: int", "m: text", "mean(last_number(m))", 8.5),
@@ -159,13 +171,14 @@ fn suggested_column_type_fixes_a_refused_cell() {
         let name = refused.split(':').next().unwrap_or_default();
         let wrong = program(&data(refused), &body("mean(chars(q))"), minimize);
         scene.write("wrong.rlhf", &wrong);
-        let said = scene.rlhf(&["check", "wrong.rlhf"]);
-        assert_eq!(said.code, 1);
-        let words = format!("{}{}", said.out, said.err);
-        let words = words.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(words.contains(told), "{words}");
-        scene.write("told.rlhf", &program(&data(told), &body(log), minimize));
+        let ran = scene.rlhf(&["check", "wrong.rlhf"]);
+        assert_eq!(ran.code, 1);
+        let output = format!("{}{}", ran.out, ran.err);
+        let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(output.contains(suggested), "{output}");
+
+        scene.write("told.rlhf", &program(&data(suggested), &body(log), minimize));
         scene.train(&["told.rlhf", "--out", name]);
-        assert_eq!(metric(&scene, name, "as_told"), expected, "{told}");
+        assert_eq!(metric(&scene, name, "as_told"), expected, "{suggested}");
     }
 }

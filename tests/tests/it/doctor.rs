@@ -47,6 +47,7 @@ pub fn scene() -> Scene {
         "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64, "shared_expert_intermediate_size": 64,
         "n_routed_experts": 4, "q_lora_rank": 32,
     });
+
     let mut programs = vec![];
     for family in FAMILIES {
         let path = root().join(format!("interpreter/cli/src/command/doctor/{family}.json"));
@@ -60,6 +61,7 @@ pub fn scene() -> Scene {
         model.write(&scene.path(family));
         let source = format!("init: random(config: \"./{family}\")");
         programs.push((family, GRPO.replace("MODEL", &source)));
+
         // Small DeltaNet heads have kernels of their own.
         if family == "qwen3_5_moe" {
             model.config["linear_key_head_dim"] = json!(16);
@@ -68,6 +70,7 @@ pub fn scene() -> Scene {
             programs.push(("small_heads", GRPO.replace("MODEL", &source.replace(family, "small_heads"))));
         }
     }
+
     let quantised = GRPO
         .replace("MODEL", r#""./model", lora: { rank: 2, bits: 4 }"#)
         .replace("1e-3", "1e-3, bits: 8")
@@ -87,8 +90,7 @@ pub fn on_gpu(scene: &Scene, variables: Variables, words: &[&str]) -> Ran {
     let mut command = scene.command(words);
     command.env("RLHF_CUDA", rlhf_test_support::gpu::libraries());
     let output = command.envs(variables.iter().copied()).output().expect("rlhf starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
+    rlhf_test_support::ran(output)
 }
 
 /// The checks of `rlhf doctor --json`.
@@ -122,11 +124,13 @@ fn train(scene: &Scene, variables: Variables, program: &str, out: &str) -> (Stri
 }
 
 pub fn assert_same_metrics(scene: &Scene, run: &str, reference: &str) {
-    let (ours, theirs) = (scene.metrics(run, "step"), scene.metrics(reference, "step"));
+    let ours = scene.metrics(run, "step");
+    let theirs = scene.metrics(reference, "step");
     assert_eq!((ours.len(), theirs.len()), (2, 2));
     for (ours, theirs) in ours.iter().zip(&theirs) {
         for (name, expected) in theirs["metrics"].as_object().unwrap() {
-            let (a, b) = (ours["metrics"][name].as_f64().unwrap(), expected.as_f64().unwrap());
+            let a = ours["metrics"][name].as_f64().unwrap();
+            let b = expected.as_f64().unwrap();
             assert!((a - b).abs() < 1e-3 * (1.0 + b.abs()), "{run}: {name} is {a}, not {b}");
         }
     }
@@ -143,20 +147,21 @@ fn kernels_in(path: &Path) -> BTreeSet<String> {
 }
 
 /// For each kernel, a program that launches it and the fast path that it belongs to. All checks must pass.
-fn owners(scene: &Scene) -> BTreeMap<String, (String, String)> {
+fn kernel_owners(scene: &Scene) -> BTreeMap<String, (String, String)> {
     let mut owners = BTreeMap::new();
     // Kernels for f32 have no use in bf16.
     let programs = FAMILIES.map(|family| format!("{family}-bf16.rlhf"));
     for program in programs.into_iter().chain(["qwen3_5_moe-f32.rlhf".into(), "small_heads-bf16.rlhf".into()]) {
         let checks = doctor(scene, &[], &program);
         assert_eq!(faults(&checks), [].into(), "{program}: {checks:#?}");
+
         for check in &checks {
             assert!(check["seconds"].is_null(), "the stand-in is not timed");
             let path = check["fast_path"].as_str().unwrap();
             let kernels = check["kernels"].as_array().unwrap().iter().map(|k| k.as_str().unwrap());
-            let borrowed =
+            let library_kernels =
                 ["efficient_attention", "flash_attention", "cuda_graph"].into_iter().filter(|name| *name == path);
-            for kernel in kernels.chain(borrowed) {
+            for kernel in kernels.chain(library_kernels) {
                 owners.entry(kernel.into()).or_insert((program.clone(), path.into()));
             }
         }
@@ -166,7 +171,7 @@ fn owners(scene: &Scene) -> BTreeMap<String, (String, String)> {
 
 #[test]
 fn doctor_checks_every_kernel() {
-    let owners = owners(&scene());
+    let owners = kernel_owners(&scene());
     let mut unchecked = kernels_in(&root().join("kernels/src"));
     assert!(unchecked.contains("norm_rms"));
     unchecked.retain(|kernel| !owners.contains_key(kernel));
@@ -198,12 +203,13 @@ fn doctor_reports_a_crash_and_runs_the_remaining_checks() {
 
 #[test]
 fn slow_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
-    let (scene, program) = (scene(), "nf4-f32.rlhf");
+    let scene = scene();
+    let program = "nf4-f32.rlhf";
     scene.train(&[program, "--out", "cpu"]);
     for out in ["first", "second"] {
-        let (said, fallbacks) = train(&scene, &[("RLHF_GPU_SPOIL", "attention_join")], program, out);
-        assert_eq!(said.matches("the kernel `decode_attention` failed").count(), 1, "{said}");
-        assert!(out == "first" || !said.contains("check the kernels"), "{said}");
+        let (output, fallbacks) = train(&scene, &[("RLHF_GPU_SPOIL", "attention_join")], program, out);
+        assert_eq!(output.matches("the kernel `decode_attention` failed").count(), 1, "{output}");
+        assert!(out == "first" || !output.contains("check the kernels"), "{output}");
         assert_eq!(fallbacks, json!({ "decode_attention": "faulty" }));
         assert_same_metrics(&scene, out, "cpu");
     }
@@ -211,11 +217,12 @@ fn slow_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
 
 #[test]
 fn all_fallbacks_together_match_the_cpu() {
-    let (scene, program) = (scene(), "qwen3_5_moe-f32.rlhf");
+    let scene = scene();
+    let program = "qwen3_5_moe-f32.rlhf";
     scene.train(&[program, "--out", "cpu"]);
     let variables = [("RLHF_FALLBACK", "all"), ("RLHF_DOCTOR", "off"), ("RLHF_TEST_SIZES", "small")];
-    let (said, fallbacks) = train(&scene, &variables, program, "gpu");
-    assert!(!said.contains("R409"), "{said}");
+    let (output, fallbacks) = train(&scene, &variables, program, "gpu");
+    assert!(!output.contains("R409"), "{output}");
     assert_eq!(fallbacks["sampler"], "forced");
     assert_same_metrics(&scene, "gpu", "cpu");
 
@@ -249,16 +256,17 @@ fn slow_each_spoiled_kernel_is_named_and_replaced_part_3() {
 /// bf16 runs draw other tokens than the CPU, so the reference is a sound GPU with the same fallbacks.
 fn assert_spoiled_kernels_are_replaced(first: usize) {
     let scene = scene();
-    for (kernel, (program, path)) in owners(&scene).into_iter().skip(first).step_by(3) {
+    for (kernel, (program, path)) in kernel_owners(&scene).into_iter().skip(first).step_by(3) {
         let program = if path == "nf4" { "nf4-bf16.rlhf" } else { &program };
         let spoiled = [("RLHF_GPU_SPOIL", kernel.as_str())];
         let checks = doctor(&scene, &spoiled, program);
         let faults = faults(&checks);
         assert!(faults.contains_key(path.as_str()), "{kernel}: {checks:#?}");
 
-        let (said, fallbacks) = train(&scene, &spoiled, program, &kernel);
-        assert_eq!(said.matches("R409").count(), 1, "{kernel}: {said}");
+        let (output, fallbacks) = train(&scene, &spoiled, program, &kernel);
+        assert_eq!(output.matches("R409").count(), 1, "{kernel}: {output}");
         assert_eq!(fallbacks[&path], "faulty", "{kernel}");
+
         let names = Vec::from_iter(faults.into_keys()).join(",");
         let reference = format!("{names} of {program}");
         if !scene.path(&reference).exists() {
@@ -270,13 +278,14 @@ fn assert_spoiled_kernels_are_replaced(first: usize) {
 
 #[test]
 fn slow_each_fallback_alone_matches_the_cpu() {
-    let (scene, mut done) = (scene(), BTreeSet::new());
+    let scene = scene();
+    let mut tested_paths = BTreeSet::new();
     for name in ["nf4"].into_iter().chain(FAMILIES) {
         let program = format!("{name}-f32.rlhf");
         scene.train(&[&program, "--out", &format!("cpu of {name}")]);
         let checks = doctor(&scene, &[], &program);
         let paths = checks.iter().map(|check| check["fast_path"].as_str().unwrap());
-        for path in paths.filter(|path| done.insert(path.to_string())).chain(["all"]) {
+        for path in paths.filter(|path| tested_paths.insert(path.to_string())).chain(["all"]) {
             let out = format!("{path} of {name}");
             train(&scene, &[("RLHF_FALLBACK", path)], &program, &out);
             assert_same_metrics(&scene, &out, &format!("cpu of {name}"));

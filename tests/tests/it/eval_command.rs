@@ -8,34 +8,35 @@ use serde_json::{Value, json};
 
 fn eval(words: &[&str]) -> Value {
     let scene = Scene::new();
-    let all: Vec<&str> = ["eval"].iter().chain(words).copied().collect();
-    let ran = scene.rlhf(&all);
+    let args: Vec<&str> = ["eval"].iter().chain(words).copied().collect();
+    let ran = scene.rlhf(&args);
     assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
     serde_json::from_str(&ran.out).unwrap_or_else(|e| panic!("{e}: {}", ran.out))
 }
 
-/// The same shape, the same numbers.
-fn close(found: &Value, expected: &Value) {
-    match (found, expected) {
+/// Asserts that two nested lists have the same shape and nearly equal numbers.
+fn assert_close(actual: &Value, expected: &Value) {
+    match (actual, expected) {
         (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {
-            a.iter().zip(b).for_each(|(a, b)| close(a, b));
+            a.iter().zip(b).for_each(|(a, b)| assert_close(a, b));
         }
         (Value::Number(a), Value::Number(b)) => {
-            let (a, b) = (a.as_f64().expect("finite"), b.as_f64().expect("finite"));
+            let a = a.as_f64().expect("finite");
+            let b = b.as_f64().expect("finite");
             assert!((a - b).abs() < 1e-9 * b.abs().max(1.0), "{a} instead of {b}");
         }
-        _ => panic!("{found} instead of {expected}"),
+        _ => panic!("{actual} instead of {expected}"),
     }
 }
 
 #[test]
 fn mean_of_ragged_rows_averages_by_token_or_by_response() {
     let x = "x[B, T]=[[1, 2, 3], [10]]";
-    close(&eval(&["mean(x)", "--let", x]), &4.0.into());
-    let found = eval(&["mean(mean(x, T), B)", "--let", x, "--grad", "x"]);
-    close(&found["value"], &6.0.into());
+    assert_close(&eval(&["mean(x)", "--let", x]), &4.0.into());
+    let actual = eval(&["mean(mean(x, T), B)", "--let", x, "--grad", "x"]);
+    assert_close(&actual["value"], &6.0.into());
     let sixth = 1.0 / 6.0;
-    close(&found["grad"], &serde_json::json!([[sixth, sixth, sixth], [0.5]]));
+    assert_close(&actual["grad"], &serde_json::json!([[sixth, sixth, sixth], [0.5]]));
 }
 
 #[test]
@@ -53,21 +54,22 @@ fn clipped_has_no_gradient_outside_the_clip_range() {
         "--grad",
         "lp",
     ];
-    let found = eval(&words);
-    let (up, down) = (0.1f64.exp(), (-0.5f64).exp());
-    close(&found["value"], &(1.2 + up + down - 0.8).into());
-    close(&found["grad"], &serde_json::json!([0.0, up, down, 0.0]));
+    let actual = eval(&words);
+    let up = 0.1f64.exp();
+    let down = (-0.5f64).exp();
+    assert_close(&actual["value"], &(1.2 + up + down - 0.8).into());
+    assert_close(&actual["grad"], &serde_json::json!([0.0, up, down, 0.0]));
 }
 
 #[test]
 fn k3_value_and_gradient_match_the_formula() {
     let words =
         ["mean(k3(p, q))", "--use", "std.kl", "--let", "p[B]=[-1, -2]", "--let", "q[B]=[-1.5, -1]", "--grad", "p"];
-    let found = eval(&words);
+    let actual = eval(&words);
     let k3 = |x: f64| x.exp() - x - 1.0;
-    close(&found["value"], &((k3(-0.5) + k3(1.0)) / 2.0).into());
-    let slope = |x: f64| (1.0 - x.exp()) / 2.0;
-    close(&found["grad"], &serde_json::json!([slope(-0.5), slope(1.0)]));
+    assert_close(&actual["value"], &((k3(-0.5) + k3(1.0)) / 2.0).into());
+    let gradient = |x: f64| (1.0 - x.exp()) / 2.0;
+    assert_close(&actual["grad"], &serde_json::json!([gradient(-0.5), gradient(1.0)]));
 }
 
 #[test]
@@ -75,16 +77,16 @@ fn group_relative_centres_and_scales_each_group() {
     let words = ["group_relative(r, G)", "--use", "std.grpo", "--let", "r[B, G]=[[1, 0], [2, 2]]"];
     let std = 0.5f64.sqrt();
     let a = 0.5 / (std + 1e-4);
-    close(&eval(&words), &serde_json::json!([[a, -a], [0.0, 0.0]]));
+    assert_close(&eval(&words), &serde_json::json!([[a, -a], [0.0, 0.0]]));
 }
 
 #[test]
 fn suffix_sum_decays_along_each_response() {
     let words = ["suffix_sum(x, T, decay: 0.5)", "--let", "x[B, T]=[[1, 2, 4], [8]]"];
-    close(&eval(&words), &serde_json::json!([[3.0, 4.0, 4.0], [8.0]]));
+    assert_close(&eval(&words), &serde_json::json!([[3.0, 4.0, 4.0], [8.0]]));
     let words = ["sum(suffix_sum(x, T, decay: 0.5))", "--let", "x[B, T]=[[1, 2, 4], [8]]", "--grad", "x"];
     let grad = &eval(&words)["grad"];
-    close(grad, &serde_json::json!([[1.0, 1.5, 1.75], [1.0]]));
+    assert_close(grad, &serde_json::json!([[1.0, 1.5, 1.75], [1.0]]));
 }
 
 #[test]
@@ -96,13 +98,13 @@ fn eval_accepts_text_inputs() {
         "--let",
         "a[B]=[\"5\", \"5\"]",
     ];
-    close(&eval(&words), &serde_json::json!([1, 0]));
+    assert_close(&eval(&words), &serde_json::json!([1, 0]));
 }
 
 #[test]
 fn eval_error_shows_the_expression() {
     let scene = Scene::new();
-    for (words, said) in [
+    for (words, messages) in [
         (vec!["mean(lpp)", "--let", "lp[B]=[1, 2]"], vec!["no `lpp`", "`lp`", "mean(lpp)"]),
         (vec!["mean(lp, T)", "--let", "lp[B]=[1, 2]"], vec!["T", "mean(lp, T)"]),
         (vec!["mean(lp", "--let", "lp[B]=[1, 2]"], vec!["mean(lp"]),
@@ -110,10 +112,10 @@ fn eval_error_shows_the_expression() {
         (vec!["a", "--let", "a=1", "--use", "std.klo"], vec!["std.klo", "std.kl"]),
         (vec!["lp", "--let", "lp[B]=[1, 2]", "--grad", "lp"], vec!["lp"]),
     ] {
-        let all: Vec<&str> = ["eval"].iter().chain(&words).copied().collect();
-        let ran = scene.rlhf(&all);
+        let args: Vec<&str> = ["eval"].iter().chain(&words).copied().collect();
+        let ran = scene.rlhf(&args);
         assert_eq!(ran.code, 1, "{words:?}: {}{}", ran.out, ran.err);
-        for word in said {
+        for word in messages {
             assert!(ran.err.contains(word), "`{word}` of {words:?}: {}", ran.err);
         }
     }
@@ -131,51 +133,55 @@ fn grad_of_an_unknown_input_lists_the_inputs() {
 #[test]
 fn grad_refuses_non_numeric_values() {
     let scene = Scene::new();
-    for (expression, says) in [
+    for (expression, message) in [
         ("x > 1", "a gradient needs a scalar, and this is bool"),
         ("x * [1", "x * [1"),
         ("name", "a gradient needs a scalar, and this is text"),
     ] {
         let ran = scene.rlhf(&["eval", expression, "--let", "x=2", "--let", "name=ann", "--grad", "x"]);
         assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
-        assert!(ran.err.contains(says), "{}", ran.err);
+        assert!(ran.err.contains(message), "{}", ran.err);
     }
+
     let ran = scene.rlhf(&["eval", "x", "--let", "x=2", "--let", "name=ann", "--grad", "name"]);
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("`name` holds text"), "{}", ran.err);
 }
 
-/// One case of the table by the command line: its value and its gradients.
-fn through_the_command(scene: &Scene, fixture: &Value, case: &losses::Case) {
+/// Evaluates one case with `rlhf eval`, and compares its value and gradients with the fixture.
+fn assert_case_matches(scene: &Scene, fixture: &Value, case: &losses::Case) {
     let mut words = vec!["eval".to_string(), case.program.into()];
     for module in case.uses {
         words.extend(["--use".into(), module.to_string()]);
     }
     for input in losses::inputs(fixture, case) {
-        let given = format!("{}[{}]={}", input.name, input.axes.join(","), input.data);
-        words.extend(["--let".into(), given]);
+        let binding = format!("{}[{}]={}", input.name, input.axes.join(","), input.data);
+        words.extend(["--let".into(), binding]);
     }
     for by in case.by {
         words.extend(["--grad".into(), by.to_string()]);
     }
+
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let ran = scene.rlhf(&words);
     assert_eq!(ran.code, 0, "{}: {}{}", case.path, ran.out, ran.err);
-    let found: Value = serde_json::from_str(&ran.out).expect("JSON");
-    let says = losses::expected(fixture, case);
+
+    let actual: Value = serde_json::from_str(&ran.out).expect("JSON");
+    let expected = losses::expected(fixture, case);
     let (value, gradients) = match case.by {
-        [] => (found, vec![]),
-        [_] => (found["value"].clone(), vec![found["grad"].clone()]),
+        [] => (actual, vec![]),
+        [_] => (actual["value"].clone(), vec![actual["grad"].clone()]),
         by => {
-            let gradients = by.iter().map(|b| found["grad"][*b].clone());
-            (found["value"].clone(), gradients.collect())
+            let gradients = by.iter().map(|b| actual["grad"][*b].clone());
+            (actual["value"].clone(), gradients.collect())
         }
     };
-    losses::assert_close(case.path, &value, &says.value);
-    for (gradient, (by, theirs)) in gradients.iter().zip(&says.gradients) {
+
+    losses::assert_close(case.path, &value, &expected.value);
+    for (gradient, (by, theirs)) in gradients.iter().zip(&expected.gradients) {
         losses::assert_close(&format!("{} by {by}", case.path), gradient, theirs);
     }
-    if let Some(norm) = says.norm {
+    if let Some(norm) = expected.norm {
         let ours = losses::logits_norm(fixture, &gradients);
         losses::assert_close(case.path, &json!(ours), &json!(norm));
     }
@@ -186,14 +192,14 @@ fn slow_eval_losses_and_gradients_match_trl_and_openrlhf() {
     let fixture = losses::fixture();
     let scene = Scene::new();
     let cases = Mutex::new(losses::CASES.iter());
-    // Each is a process of its own, so two are kept busy.
+    // Each case is a process, and two run at a time.
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 loop {
                     let case = cases.lock().expect("no case panics with the lock").next();
                     match case {
-                        Some(case) => through_the_command(&scene, &fixture, case),
+                        Some(case) => assert_case_matches(&scene, &fixture, case),
                         None => break,
                     }
                 }

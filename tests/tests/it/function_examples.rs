@@ -99,9 +99,9 @@ fn examples_are_reported_as_unevaluated_without_the_rank_executable() {
     let scene = Scene::with(&[("lib.rlhf", LIBRARY), ("prose.rlhf", "/// Example: see the paper.\nfn f() = 1\n")]);
     for (file, is_named) in [("lib.rlhf", true), ("prose.rlhf", false)] {
         let output = scene.command(&["check", file, "--deny", "warnings"]).env("RLHF_RANK", "absent").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{said}");
-        assert_eq!(said.contains("not evaluated"), is_named, "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{stderr}");
+        assert_eq!(stderr.contains("not evaluated"), is_named, "{stderr}");
     }
 }
 

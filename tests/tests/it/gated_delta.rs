@@ -51,6 +51,7 @@ fn slow_gated_delta_is_consistent_across_sampling_scoring_and_layouts() {
     let one = metrics(&scene, "one");
     assert!(one.iter().all(|m| m["apart"].as_f64().unwrap() < 1e-5), "{one:?}");
     assert!(one[3]["kl"].as_f64().unwrap() > 1e-5, "it is trained: {one:?}");
+
     for layout in ["d2", "t2", "p2"] {
         scene.train(&["grpo.rlhf", "--out", layout, "--layout", layout]);
         for (one, two) in one.iter().zip(metrics(&scene, layout)) {

@@ -45,7 +45,7 @@ step over sums[B: 6], iterations: 1 {
 }
 "#;
 
-/// One rank draws and another one trains, so weights cross between GPUs; what scores waits in the host's memory.
+/// One rank samples and another trains, so weights move between GPUs. The reference is offloaded to the host.
 const APART: &str = "place apart on cluster(nodes: 1, gpus: 2) {
   roll on gpus(0, 1)
   ref on gpus(0, 2) { tp: 2, offload: host }
@@ -57,37 +57,38 @@ fn scene() -> Scene {
     Scene::with(&[("grpo.rlhf", GRPO)])
 }
 
-/// Runs with so many GPUs.
+/// Runs `grpo.rlhf` on `gpus` stand-in GPUs, with `settings` as environment variables.
 pub fn on_gpus(scene: &Scene, gpus: &str, settings: &[(&str, &str)], words: &[&str]) -> Ran {
     let words: Vec<&str> =
         ["run", "grpo.rlhf", "--device", "cuda", "--threads", "1"].iter().chain(words).copied().collect();
     let mut command: Command = scene.command(&words);
     command.env("RLHF_CUDA", libraries()).env("RLHF_GPU_COUNT", gpus).envs(settings.iter().copied());
     let output = command.output().expect("rlhf starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
+    rlhf_test_support::ran(output)
 }
 
-/// Holds a run against another: the same responses, and numbers within what the order of sums changes.
-fn same(scene: &Scene, run: &str, reference: &str) {
+/// Asserts that two runs have the same responses, and the same metrics up to rounding.
+fn assert_same_run(scene: &Scene, run: &str, reference: &str) {
     let texts = |run: &str| -> Vec<Value> {
         let lines = scene.lines(&format!("{run}/samples.jsonl")).into_iter();
         lines.map(|mut line| line["response"].take()).collect()
     };
     assert_eq!(texts(run), texts(reference), "{run}");
-    same_metrics(scene, run, reference);
+    assert_metrics_close(scene, run, reference);
 }
 
-pub fn same_metrics(scene: &Scene, run: &str, reference: &str) {
+pub fn assert_metrics_close(scene: &Scene, run: &str, reference: &str) {
     for kind in ["step", "eval"] {
-        let (ours, theirs) = (scene.metrics(run, kind), scene.metrics(reference, kind));
+        let ours = scene.metrics(run, kind);
+        let theirs = scene.metrics(reference, kind);
         assert_eq!(ours.len(), theirs.len(), "{run}");
         for (ours, theirs) in ours.iter().zip(&theirs) {
             let metrics = theirs["metrics"].as_object().expect("metrics");
             for (name, expected) in metrics {
-                let (a, b) = (ours["metrics"][name].as_f64(), expected.as_f64());
-                let off = (a.unwrap_or(f64::NAN) - b.unwrap_or(f64::NAN)).abs();
-                assert!(off < 1e-3, "{run}: {name} is {a:?}, not {b:?}");
+                let a = ours["metrics"][name].as_f64();
+                let b = expected.as_f64();
+                let error = (a.unwrap_or(f64::NAN) - b.unwrap_or(f64::NAN)).abs();
+                assert!(error < 1e-3, "{run}: {name} is {a:?}, not {b:?}");
             }
         }
     }
@@ -99,10 +100,11 @@ fn slow_small_kv_cache_and_small_passes_change_no_response() {
     let uneven = r#"temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 4, T: ..40]"#;
     scene.write("grpo.rlhf", &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven));
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
+
     for (gpus, layout) in [("1", "d1"), ("2", "p2")] {
         let ran = on_gpus(&scene, gpus, &[("RLHF_TEST_SIZES", "small")], &["--layout", layout, "--out", layout]);
         assert_eq!(ran.code, 0, "{layout}: {}{}", ran.out, ran.err);
-        same(&scene, layout, "cpu");
+        assert_same_run(&scene, layout, "cpu");
     }
 }
 
@@ -114,6 +116,7 @@ fn slow_gpu_sampling_and_training_match_the_cpu() {
     for step in scene.metrics("cpu", "step") {
         assert_eq!(step.get("gpu_memory"), None, "{step}");
     }
+
     let runs: [(&str, &[&str]); 5] = [
         ("1", &["--out", "one"]),
         ("2", &["--layout", "t2", "--out", "t2"]),
@@ -125,7 +128,7 @@ fn slow_gpu_sampling_and_training_match_the_cpu() {
         let ran = on_gpus(&scene, gpus, &[], words);
         assert_eq!(ran.code, 0, "{words:?}: {}{}", ran.out, ran.err);
         let run = words[words.len() - 1];
-        same(&scene, run, "cpu");
+        assert_same_run(&scene, run, "cpu");
         for step in scene.metrics(run, "step") {
             assert!(step["gpu_memory"].as_u64() > Some(0), "{run}: {step}");
         }
@@ -141,7 +144,7 @@ fn slow_qlora_with_8_bit_adam_matches_the_cpu() {
     for words in [["--layout", "t2", "--out", "t2"], ["--plan", "apart.rlhf", "--out", "apart"]] {
         let ran = on_gpus(&scene, "2", &[], &words);
         assert_eq!(ran.code, 0, "{words:?}: {}{}", ran.out, ran.err);
-        same(&scene, words[3], "cpu");
+        assert_same_run(&scene, words[3], "cpu");
     }
 }
 
@@ -162,10 +165,12 @@ fn soft_capped_attention_warns_once_on_gpus() {
     checkpoint.write(&scene.path("capped"));
     let capped = DISTILL.replacen(r#""./model""#, r#"init: random(config: "./capped")"#, 1);
     scene.write("grpo.rlhf", &capped.replace("B: 6", "B: 2").replace("..8", "..2"));
+
     let ran = on_gpus(&scene, "2", &[], &["--layout", "d2"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let warnings = |ran: Ran| ran.err.matches("soft-caps").count();
     assert_eq!(warnings(ran), 1);
+
     let on_cpu = scene.train(&["grpo.rlhf", "--out", "cpu"]);
     assert_eq!(warnings(on_cpu), 0);
 }
@@ -187,21 +192,23 @@ fn missing_or_shared_gpu_is_reported() {
     // A process that was given one GPU takes it, whatever its rank is, but not one that another has.
     let ran = on_gpus(&scene, "4", &[("CUDA_VISIBLE_DEVICES", "3")], &two("same"));
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
-    let told = "ranks 0 and 1 have the same GPU: 1 is visible by `CUDA_VISIBLE_DEVICES=3`";
-    assert!(ran.err.contains(told), "{}", ran.err);
+    let message = "ranks 0 and 1 have the same GPU: 1 is visible by `CUDA_VISIBLE_DEVICES=3`";
+    assert!(ran.err.contains(message), "{}", ran.err);
     assert!(ran.err.contains("`--ranks`"), "{}", ran.err);
 }
 
-/// Runs one process per entry, each with its own variables, and gives what the first one said.
-fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -> String {
-    let (meet, count) = (rlhf_comm::gloo::meeting_point(), tasks.len().to_string());
+/// Runs one process per entry, each with its own variable, and returns the first one's standard error.
+fn run_as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -> String {
+    let address = rlhf_comm::gloo::meeting_point();
+    let count = tasks.len().to_string();
     let run = |task: usize| {
         let number = task.to_string();
-        let seat = [("RLHF_TASK", &*number), ("RLHF_TASKS", &*count), ("RLHF_MEET", &*meet), tasks[task]];
-        let ran = on_gpus(scene, gpus, &seat, &[words, &["--patience", "300"]].concat());
+        let variables = [("RLHF_TASK", &*number), ("RLHF_TASKS", &*count), ("RLHF_MEET", &*address), tasks[task]];
+        let ran = on_gpus(scene, gpus, &variables, &[words, &["--patience", "300"]].concat());
         assert_eq!(ran.code, 0, "task {task}: {}{}", ran.out, ran.err);
         ran.err
     };
+
     std::thread::scope(|scope| {
         for task in 1..tasks.len() {
             scope.spawn(move || run(task));
@@ -214,18 +221,22 @@ fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -
 fn slow_ranks_use_local_gpus_under_any_task_distribution() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
-    let (a, b) = (("NCCL_HOSTID", "a"), ("NCCL_HOSTID", "b"));
-    let said = as_tasks(&scene, "2", &[a, b], &["--layout", "d2t2", "--out", "blocks"]);
-    assert!(!said.contains("each other's GPUs"), "{said}");
-    same(&scene, "blocks", "cpu");
+
+    let host_a = ("NCCL_HOSTID", "a");
+    let host_b = ("NCCL_HOSTID", "b");
+    let stderr = run_as_tasks(&scene, "2", &[host_a, host_b], &["--layout", "d2t2", "--out", "blocks"]);
+    assert!(!stderr.contains("each other's GPUs"), "{stderr}");
+    assert_same_run(&scene, "blocks", "cpu");
+
     // Cyclic and uneven at once; the weights go from the second machine to both ranks of the first.
     scene.write("three.rlhf", "place three on cluster(gpus: 3) {\n  train policy on gpus(1, 2)\n}\n");
-    as_tasks(&scene, "2", &[a, b, a], &["--plan", "three.rlhf", "--out", "cyclic"]);
-    same(&scene, "cyclic", "cpu");
+    run_as_tasks(&scene, "2", &[host_a, host_b, host_a], &["--plan", "three.rlhf", "--out", "cyclic"]);
+    assert_same_run(&scene, "cyclic", "cpu");
+
     let bound = [("CUDA_VISIBLE_DEVICES", "0"), ("CUDA_VISIBLE_DEVICES", "1")];
-    let said = as_tasks(&scene, "1", &bound, &["--out", "bound"]);
-    assert!(said.contains("each other's GPUs"), "{said}");
-    same(&scene, "bound", "cpu");
+    let stderr = run_as_tasks(&scene, "1", &bound, &["--out", "bound"]);
+    assert!(stderr.contains("each other's GPUs"), "{stderr}");
+    assert_same_run(&scene, "bound", "cpu");
 }
 
 #[test]
@@ -249,7 +260,7 @@ fn slow_new_run_takes_the_gpu_and_resumed_run_keeps_its_device() {
     assert!(without_flag("run --resume cpu", &[]).contains("one rank on cpu"));
     assert!(without_flag("run grpo.rlhf --out gpu --iterations 1", &[]).contains("1 × stand-in GPU"));
     assert!(without_flag("run --resume gpu", &[("RLHF_DEVICE", "cpu")]).contains("one rank on a GPU"));
-    same(&scene, "gpu", "cpu");
+    assert_same_run(&scene, "gpu", "cpu");
 
     // Only the ranks find out that the two GPUs are one.
     let twins = [("RLHF_GPU_COUNT", "2"), ("CUDA_VISIBLE_DEVICES", "0,0")];
@@ -267,12 +278,15 @@ fn slow_gpu_dtype_defaults_to_bf16_unless_stored_otherwise() {
         assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
         ran.out.lines().next().unwrap_or_default().to_string()
     };
+
     assert!(plan_line(&[]).contains("bf16 with f32 masters"));
+
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let stored = |format| format!("{}/stored/plan-format-{format}.txt", env!("CARGO_MANIFEST_DIR"));
     assert!(!plan_line(&["--plan", &stored(1), "--out", "old"]).contains("bf16"));
-    same(&scene, "old", "cpu");
+    assert_same_run(&scene, "old", "cpu");
     assert!(plan_line(&["--plan", &stored(2)]).contains("bf16"));
+
     scene.train(&["grpo.rlhf", "--out", "begun", "--iterations", "1"]);
     assert!(!plan_line(&["--out", "begun", "--continue"]).contains("bf16"));
 }
@@ -285,7 +299,7 @@ fn slow_vocabulary_reduction_on_gpus_matches_the_cpu() {
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let ran = on_gpus(&scene, "2", &[], &["--plan", "apart.rlhf", "--out", "gpus"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
-    same(&scene, "gpus", "cpu");
+    assert_same_run(&scene, "gpus", "cpu");
 }
 
 #[test]
@@ -293,6 +307,7 @@ fn slow_hidden_states_reach_the_ranks_that_reduce_over_the_vocabulary() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", DISTILL);
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
+
     // Replicas exchange the teacher's states, stages share the student's, and a student elsewhere gets all of the teacher's.
     for (out, student) in
         [("replicas", "(0, 2) { dp: 2, zero: 3 }"), ("stages", "(0, 2) { pp: 2 }"), ("elsewhere", "(1, 2)")]
@@ -302,7 +317,7 @@ fn slow_hidden_states_reach_the_ranks_that_reduce_over_the_vocabulary() {
         let small = [("RLHF_TEST_SIZES", "small")];
         let ran = on_gpus(&scene, "2", &small, &["--plan", "plan.rlhf", "--out", out]);
         assert_eq!(ran.code, 0, "{out}: {}", ran.err);
-        same_metrics(&scene, out, "cpu");
+        assert_metrics_close(&scene, out, "cpu");
     }
 }
 
@@ -315,7 +330,7 @@ fn cuda_graph_capture_failure_warns_once_and_keeps_results() {
         let ran = on_gpus(&scene, "2", &settings, &["--layout", layout, "--out", layout]);
         assert_eq!(ran.code, 0, "{}", ran.err);
         assert_eq!(ran.err.matches("could not be captured").count(), 1, "{layout}: {}", ran.err);
-        same(&scene, layout, "cpu");
+        assert_same_run(&scene, layout, "cpu");
     }
 }
 
@@ -328,7 +343,7 @@ fn nccl_memory_shrinks_passes_and_keeps_results() {
         let ran = on_gpus(&scene, "2", &settings, &["--layout", "d2", "--iterations", "1", "--out", nccl]);
         assert_eq!(ran.code, 0, "{}", ran.err);
         let job: Value = serde_json::from_str(&scene.read(&format!("{nccl}/resume-state/job.json"))).expect("JSON");
-        same(&scene, nccl, "cpu");
+        assert_same_run(&scene, nccl, "cpu");
         job["pass_tokens"].as_u64().expect("a size")
     };
     assert!(passes("3000000000") < passes("0"));

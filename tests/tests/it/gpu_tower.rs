@@ -6,7 +6,7 @@ use std::process::Command;
 use rlhf_test_support::{Scene, root, variable};
 
 use crate::doctor::{doctor, on_gpu};
-use crate::gpu::same_metrics;
+use crate::gpu::assert_metrics_close;
 use crate::references::assert_succeeds;
 
 const PROGRAM: &str = r#"
@@ -30,7 +30,7 @@ fn slow_vision_tower_kernel_and_fallback_match_the_cpu() {
         let ran = on_gpu(&scene, &[("RLHF_GPU_SPOIL", spoiled), ("RLHF_CACHE", &cache)], &words);
         assert_eq!(ran.code, 0, "{}", ran.err);
         assert_eq!(ran.err.contains("`efficient_attention`"), spoiled != "nothing", "{}", ran.err);
-        same_metrics(&scene, spoiled, "cpu");
+        assert_metrics_close(&scene, spoiled, "cpu");
     }
 }
 

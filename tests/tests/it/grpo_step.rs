@@ -89,10 +89,12 @@ struct Prepared {
 
 impl Prepared {
     fn new() -> Self {
-        let (graph, fixture) = (graph(), fixture());
+        let graph = graph();
+        let fixture = fixture();
         let nodes: Vec<NodeKind> = graph.dag.order().map(|id| graph.dag.node(id).kind.clone()).collect();
         let train = nodes.iter().find_map(|n| if let NodeKind::Train(t) = n { Some(t.clone()) } else { None });
         let train = train.expect("the program trains");
+
         let mut env = Env { iteration: 1.0, iterations: 1.0, ..Env::default() };
         let rollout = graph.rollout(train.forwards[0].rollout).clone();
         let group = rollout.group.expect("the program has a group");
@@ -100,9 +102,10 @@ impl Prepared {
         env.shapes.set(group, fixture.group);
         let rows = rows(&fixture);
         env.shapes.set_ragged(rollout.tokens, vec![rollout.rows, group], rows.offsets());
+
         let flat = |nested: &[Vec<f64>]| nested.iter().flatten().copied().collect::<Vec<f64>>();
         for node in &nodes {
-            let (value, numbers): (ValueId, Vec<f64>) = match node {
+            let (id, numbers): (ValueId, Vec<f64>) = match node {
                 NodeKind::Generate { members, .. } => {
                     let logp = members.iter().find(|(m, _)| *m == Member::Logp).expect("the loss reads it");
                     (logp.1, flat(&fixture.logp))
@@ -111,32 +114,34 @@ impl Prepared {
                 NodeKind::Map { value, .. } => (*value, fixture.advantage.clone()),
                 _ => continue,
             };
-            let axes = graph.value(value).ty.axes.clone();
-            let value_of = Value::from_f64(axes, &numbers, &env.shapes).expect("the fixture's shapes agree");
-            env.values.insert(value, value_of);
+            let axes = graph.value(id).ty.axes.clone();
+            let value = Value::from_f64(axes, &numbers, &env.shapes).expect("the fixture's shapes agree");
+            env.values.insert(id, value);
         }
+
         Prepared { graph, train, env, fixture }
     }
 
-    /// Both updates with passes of at most `micro_tokens`; what they reported, and the final weights.
+    /// Runs both updates in passes of at most `micro_tokens`. Returns their results and the weights after each.
     fn run(&self, micro_tokens: usize) -> (Vec<Update>, Vec<Tensor>) {
         let mut model = Model::load(&folder(), Dtype::F32).expect("a committed checkpoint");
-        let o = &self.fixture.optimizer;
-        let mut optimizer = AdamW::new(&model, o.betas, o.eps, o.weight_decay);
+        let settings = &self.fixture.optimizer;
+        let mut optimizer = AdamW::new(&model, settings.betas, settings.eps, settings.weight_decay);
+
         let mut weights = vec![];
         let mut updates = vec![];
         for _ in &self.fixture.updates {
             let mut env = self.env.clone();
-            let step = OptimizerStep { optimizer: &mut optimizer, lr: o.lr, clip_norm: Some(o.max_norm) };
-            let drawn = [self.drawn()];
-            let done = update(&self.graph, &self.train, &mut env, &drawn, &mut model, step, micro_tokens);
-            updates.push(done.expect("a sound step"));
+            let step = OptimizerStep { optimizer: &mut optimizer, lr: settings.lr, clip_norm: Some(settings.max_norm) };
+            let rollouts = [self.rollout()];
+            let result = update(&self.graph, &self.train, &mut env, &rollouts, &mut model, step, micro_tokens);
+            updates.push(result.expect("a sound step"));
             weights.push(model.flat().copy());
         }
         (updates, weights)
     }
 
-    fn drawn(&self) -> Rollout {
+    fn rollout(&self) -> Rollout {
         let rows = rows(&self.fixture);
         let flat: Vec<f64> = self.fixture.logp.iter().flatten().copied().collect();
         Rollout::whole(self.train.forwards[0].rollout, &rows, &Tensor::from_slice(&flat)).expect("a rollout")
@@ -153,35 +158,38 @@ fn rows(fixture: &Fixture) -> TokenBatch {
     }
 }
 
-fn close(found: f64, expected: f64, what: &str) {
-    let error = (found - expected).abs() / expected.abs().max(1e-3);
-    assert!(error < 1e-4, "{what}: {found} instead of {expected}, relative error {error:e}");
+fn assert_close(actual: f64, expected: f64, what: &str) {
+    let error = (actual - expected).abs() / expected.abs().max(1e-3);
+    assert!(error < 1e-4, "{what}: {actual} instead of {expected}, relative error {error:e}");
 }
 
 #[test]
 fn grpo_step_matches_pytorch() {
     let prepared = Prepared::new();
     assert_eq!(prepared.train.forwards[0].temperature, prepared.fixture.temperature);
+
     let (updates, weights) = prepared.run(usize::MAX);
-    for (i, (found, expected)) in updates.iter().zip(&prepared.fixture.updates).enumerate() {
-        close(found.loss, expected.loss, &format!("loss of update {}", i + 1));
-        close(found.grad_norm, expected.grad_norm, &format!("gradient norm of update {}", i + 1));
-        close(found.metrics[0], expected.kl, &format!("kl of update {}", i + 1));
-        let model = Model::load(&after(i + 1), Dtype::F32).expect("a committed checkpoint");
-        let (difference, scale) = (&weights[i] - model.flat(), model.flat().abs().max().double_value(&[]));
+    for (i, (actual, expected)) in updates.iter().zip(&prepared.fixture.updates).enumerate() {
+        assert_close(actual.loss, expected.loss, &format!("loss of update {}", i + 1));
+        assert_close(actual.grad_norm, expected.grad_norm, &format!("gradient norm of update {}", i + 1));
+        assert_close(actual.metrics[0], expected.kl, &format!("kl of update {}", i + 1));
+
+        let model = Model::load(&checkpoint_after(i + 1), Dtype::F32).expect("a committed checkpoint");
+        let difference = &weights[i] - model.flat();
+        let scale = model.flat().abs().max().double_value(&[]);
         let worst = difference.abs().max().double_value(&[]) / scale;
         assert!(worst < 1e-4, "weights after update {}: relative error {worst:e}", i + 1);
     }
 }
 
 /// The updated weights as a checkpoint directory of their own.
-fn after(update: usize) -> PathBuf {
-    let place = std::env::temp_dir().join(format!("rlhf-grpo-step-{}-{update}", std::process::id()));
-    std::fs::create_dir_all(&place).expect("a temporary directory");
-    let copy = |from: &str, to: &str| std::fs::copy(folder().join(from), place.join(to)).expect("a small copy");
+fn checkpoint_after(update: usize) -> PathBuf {
+    let directory = std::env::temp_dir().join(format!("rlhf-grpo-step-{}-{update}", std::process::id()));
+    std::fs::create_dir_all(&directory).expect("a temporary directory");
+    let copy = |from: &str, to: &str| std::fs::copy(folder().join(from), directory.join(to)).expect("a small copy");
     copy("config.json", "config.json");
     copy(&format!("after_{update}.safetensors"), "model.safetensors");
-    place
+    directory
 }
 
 #[test]
@@ -197,12 +205,12 @@ fn micro_batches_do_not_change_the_numbers() {
     let (whole, weights) = prepared.run(usize::MAX);
     // A budget of one token makes each group a micro-batch; 64 tokens leave two of them.
     for budget in [1, 64] {
-        let (cut, cut_weights) = prepared.run(budget);
-        for (a, b) in cut.iter().zip(&whole) {
-            close(a.loss, b.loss, "loss");
-            close(a.grad_norm, b.grad_norm, "gradient norm");
+        let (split, split_weights) = prepared.run(budget);
+        for (a, b) in split.iter().zip(&whole) {
+            assert_close(a.loss, b.loss, "loss");
+            assert_close(a.grad_norm, b.grad_norm, "gradient norm");
         }
-        for (a, b) in cut_weights.iter().zip(&weights) {
+        for (a, b) in split_weights.iter().zip(&weights) {
             let worst = (a - b).abs().max().double_value(&[]);
             assert!(worst < 1e-6, "weights differ by {worst:e}");
         }

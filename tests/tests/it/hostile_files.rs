@@ -49,6 +49,7 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     let scene = scene();
     scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
+
     let names = "report.html curves.svg rank.log rewards.log samples.jsonl metrics.jsonl metrics.new manifest.new job.json \
                  forecast.json forecast-inputs.json first-row.json inspect-2-policy.json plan.rlhf policy.new";
     for name in names.split(' ') {
@@ -61,6 +62,7 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     for name in ["run/eval-rows", "run/rank-timelines", "run/ranks", "run/checkpoint-2"] {
         symlink(scene.path("outside"), scene.path(name)).expect("a link");
     }
+
     scene.train(&["--resume", "run", "--ranks", "2", "--keep", "1", "--inspect", "2"]);
     assert_eq!(scene.rlhf(&["report", "run"]).code, 0);
     assert!(scene.read("run/report.html").contains("class=\"graph\""));
@@ -140,7 +142,7 @@ impl Mutator {
         }
     }
 
-    /// Of JSON or JSON lines a value changes; of other text a number, a string or a word.
+    /// Changes one value of JSON or JSON Lines. In other text, changes a number, a string or a word.
     fn mutated(&mut self, text: &str) -> String {
         let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text).into_iter().collect();
         if let Ok(mut values) = values {
@@ -148,6 +150,7 @@ impl Mutator {
             self.json(&mut values[at]);
             return values.iter().map(|value| format!("{value}\n")).collect();
         }
+
         let mut words: Vec<String> = text.split(' ').map(String::from).collect();
         let values: Vec<usize> =
             (0..words.len()).filter(|i| serde_json::from_str::<Value>(&words[*i]).is_ok()).collect();
@@ -161,14 +164,15 @@ impl Mutator {
     }
 }
 
-/// Opens mutations of files by commands, in turn, each within 1 GB and 20 seconds of the processor. Ranks are not started.
-fn survives(scene: &Scene, openings: &[(&str, &str)]) {
+/// Mutates each file in turn and runs its command, within 1 GB and 20 s of CPU time. Ranks are not started.
+fn assert_survives_mutations(scene: &Scene, cases: &[(&str, &str)]) {
     scene.write("rank", "#!/bin/sh\necho '{\"event\":\"done\",\"iteration\":1,\"stopped\":false,\"peak_memory\":1}'\n");
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(scene.path("rank"), executable).expect("it was written");
-    let sound: BTreeMap<&str, String> = openings.iter().map(|(file, _)| (*file, scene.read(file))).collect();
-    let open = |file: &str, text: &str, words: &str| {
-        sound.iter().for_each(|(file, text)| scene.write(file, text));
+
+    let originals: BTreeMap<&str, String> = cases.iter().map(|(file, _)| (*file, scene.read(file))).collect();
+    let run_with_file = |file: &str, text: &str, words: &str| {
+        originals.iter().for_each(|(file, text)| scene.write(file, text));
         scene.write(file, text);
         let plain = scene.command(&[]);
         let output = Command::new("prlimit")
@@ -182,21 +186,26 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
             .expect("prlimit starts");
         (output.status, String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    for (file, words) in openings {
-        let (status, said) = open(file, &sound[file], words);
-        assert!(status.success(), "{words}: {said}");
+
+    for (file, words) in cases {
+        let (status, stderr) = run_with_file(file, &originals[file], words);
+        assert!(status.success(), "{words}: {stderr}");
     }
+
     let count = std::env::var("RLHF_MUTATIONS").map_or(300, |n| n.parse().expect("a number"));
-    let (mut mutator, mut failures, mut refused) = (Mutator(7), BTreeMap::new(), 0);
-    for (file, words) in openings.iter().cycle().take(count) {
-        let text = (0..=mutator.below(3)).fold(sound[file].clone(), |text, _| mutator.mutated(&text));
-        let (status, said) = open(file, &text, words);
+    let mut mutator = Mutator(7);
+    let mut failures = BTreeMap::new();
+    let mut refused = 0;
+    for (file, words) in cases.iter().cycle().take(count) {
+        let text = (0..=mutator.below(3)).fold(originals[file].clone(), |text, _| mutator.mutated(&text));
+        let (status, stderr) = run_with_file(file, &text, words);
         refused += usize::from(!status.success());
         if !matches!(status.code(), Some(0..=2)) {
-            let last: Vec<&str> = said.lines().rev().take(6).collect();
+            let last: Vec<&str> = stderr.lines().rev().take(6).collect();
             failures.entry(format!("{words}, {file}: {status} {last:?}")).or_insert(format!("{text:.600}"));
         }
     }
+
     println!("{refused} of {count} refused");
     assert!(failures.is_empty(), "{failures:#?}");
     assert!(0 < refused && refused < count, "mutations reach the reader, and some pass it");
@@ -208,8 +217,9 @@ fn slow_mutated_run_directories_cause_no_crash() {
     let scene = scene();
     scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "base=model", "--out", "run", "--iterations", "1", "--inspect", "1"]);
-    let (report, resume) = ("report run", "run --resume run");
-    survives(
+    let report = "report run";
+    let resume = "run --resume run";
+    assert_survives_mutations(
         &scene,
         &[
             ("run/manifest.json", report),
@@ -239,7 +249,7 @@ fn mutated_plans_cause_no_crash() {
     let plan = "place p on cluster(nodes: 2 , gpus: 2 , device: \"h200\" ) {\n  roll on gpus( 0 , 2 ) { tp: 2 , decode: 4 }\n  \
                 train policy on gpus( 0 , 4 ) { dp: 2 , pp: 2 , zero: 1 , micro: 1 }\n}\n";
     scene.write("plan.rlhf", plan);
-    survives(&scene, &[("plan.rlhf", "plan p.rlhf --plan plan.rlhf --html plan.html")]);
+    assert_survives_mutations(&scene, &[("plan.rlhf", "plan p.rlhf --plan plan.rlhf --html plan.html")]);
 }
 
 #[test]
@@ -248,7 +258,7 @@ fn slow_mutated_profiles_cause_no_crash() {
     assert_eq!(scene.rlhf(&["profile", "p.rlhf"]).code, 0);
     let mut profiles = std::fs::read_dir(scene.path("cache/profile")).expect("it was written");
     let profile = profiles.next().expect("one").expect("an entry").path().display().to_string();
-    survives(&scene, &[(&profile, "plan p.rlhf"), (&profile, "plan p.rlhf --layout t2")]);
+    assert_survives_mutations(&scene, &[(&profile, "plan p.rlhf"), (&profile, "plan p.rlhf --layout t2")]);
 }
 
 #[test]
@@ -261,7 +271,7 @@ fn mutated_adapters_cause_no_crash() {
     });
     scene.write("adapter/adapter_config.json", &config.to_string());
     scene.write("adapter/adapter_model.safetensors", "");
-    survives(&scene, &[("adapter/adapter_config.json", "plan p.rlhf base=adapter --layout d1")]);
+    assert_survives_mutations(&scene, &[("adapter/adapter_config.json", "plan p.rlhf base=adapter --layout d1")]);
 }
 
 #[test]
@@ -272,5 +282,5 @@ fn mutated_data_cards_cause_no_crash() {
     let card = "---\nconfigs:\n- config_name: \"default\" \n  data_dir: \"data\" \n  data_files: &files \n  - split: \"train\" \n    \
                 path: [ \"*.jsonl\" ]\n- config_name: \"other\" \n  default: false \n  data_files: *files \n---\n";
     scene.write("set/README.md", card);
-    survives(&scene, &[("set/README.md", "check p.rlhf --format concise")]);
+    assert_survives_mutations(&scene, &[("set/README.md", "check p.rlhf --format concise")]);
 }

@@ -52,16 +52,18 @@ fn stopped_run_saves_and_resumes_where_it_was() {
     run.stop();
     run.stop();
     assert!(run.any(|event| matches!(event, Event::Saved { .. })));
+
     let stopped = run.wait().expect("stopping is no error");
     assert_eq!(stopped.status, Status::Stopped);
-    let (dir, done) = (RunDir::new(&stopped.dir), stopped.steps.len());
-    assert_eq!(stopped.saved_iteration, Some(done));
+    let dir = RunDir::new(&stopped.dir);
+    let completed = stopped.steps.len();
+    assert_eq!(stopped.saved_iteration, Some(completed));
     assert!(dir.is_resumable());
 
-    let until = |out| RunOptions { iterations: Some(done + 2), ..options(&scene, out) };
+    let until = |out| RunOptions { iterations: Some(completed + 2), ..options(&scene, out) };
     let resumed = rlhf_driver::resume(dir.path(), &until("ignored")).and_then(|run| run.wait());
     let resumed = resumed.expect("it resumes");
-    assert_eq!((resumed.status, resumed.resumed_steps), (Status::Completed, done));
+    assert_eq!((resumed.status, resumed.resumed_steps), (Status::Completed, completed));
     assert_eq!(dir.metrics().expect("it has begun").steps, resumed.steps);
     assert_eq!(dir.program().expect("it is stored").params, endless.params);
 
@@ -89,6 +91,7 @@ fn saved_plan_runs_on_two_ranks() {
     let plan = rlhf_driver::plan(&program(&scene), &PlanOptions { placement, ..PlanOptions::default() });
     let plan = plan.expect("there is a plan");
     assert!(plan.seconds_per_iteration() > 0.0);
+
     scene.write("two.rlhf", &plan.text);
     let mut options = options(&scene, "run");
     options.placement.plan = Some(scene.path("two.rlhf"));

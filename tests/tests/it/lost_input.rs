@@ -1,4 +1,4 @@
-//! What a run would lose of its input is kept or named: whole words, a pair's difference, dropout, special tokens.
+//! Input is never lost silently: whole words, the difference within a pair, dropout, special tokens.
 
 use rlhf_test_support::Scene;
 use serde_json::{Value, json};
@@ -46,8 +46,8 @@ fn pair_made_equal_by_truncation_is_reported_in_a_late_row() {
         let rows = Vec::from_iter(short.chain([long]).map(|row| row.to_string()));
         let scene = Scene::with(&[("rows.jsonl", &rows.join("\n"))]);
 
-        let said = train(&scene, "reward base=./model pairs=rows.jsonl form=plain batch=50 limit=8 --ranks=2");
-        assert_eq!(said.contains("row 300: truncation"), is_equal, "{said}");
+        let output = train(&scene, "reward base=./model pairs=rows.jsonl form=plain batch=50 limit=8 --ranks=2");
+        assert_eq!(output.contains("row 300: truncation"), is_equal, "{output}");
     }
 }
 
@@ -55,13 +55,13 @@ fn pair_made_equal_by_truncation_is_reported_in_a_late_row() {
 fn ignored_dropout_is_reported() {
     let scene = Scene::new();
     let sft = "sft demos=sums.jsonl batch=6 limit=8 lora=2";
-    let said = train(&scene, &format!("{sft} base=./model --out=first"));
-    assert!(!said.contains("dropout"), "{said}");
+    let output = train(&scene, &format!("{sft} base=./model --out=first"));
+    assert!(!output.contains("dropout"), "{output}");
 
     edit(&scene, "first/policy-adapter/adapter_config.json", |config| config["lora_dropout"] = json!(0.5));
     edit(&scene, "model/config.json", |config| config["attention_dropout"] = json!(0.1));
-    let said = train(&scene, &format!("{sft} base=first/policy-adapter"));
-    assert!(said.contains("trained without `attention_dropout: 0.1`, `lora_dropout: 0.5`"), "{said}");
+    let output = train(&scene, &format!("{sft} base=first/policy-adapter"));
+    assert!(output.contains("trained without `attention_dropout: 0.1`, `lora_dropout: 0.5`"), "{output}");
 }
 
 #[test]
@@ -78,9 +78,9 @@ fn stripped_special_token_is_reported() {
         edit(&scene, "sft/policy/tokenizer.json", |file| file["added_tokens"][0]["special"] = json!(is_special));
         let run = format!("run-{is_special}");
         let grpo = "grpo base=sft/policy prompts=rows.jsonl score=tag.py:score form=plain batch=1 limit=8";
-        let said = train(&scene, &format!("{grpo} temperature=0.1 --out={run}"));
+        let output = train(&scene, &format!("{grpo} temperature=0.1 --out={run}"));
 
-        assert_eq!(said.contains("R418"), is_special, "{said}");
+        assert_eq!(output.contains("R418"), is_special, "{output}");
         assert_eq!(scene.metrics(&run, "step")[0]["metrics"]["reward"], f64::from(!is_special));
     }
 }

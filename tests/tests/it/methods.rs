@@ -3,18 +3,21 @@
 use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::Value;
 
-/// Returns the lines of `metrics.jsonl` on one rank.
-fn holds(name: &str, ranks: &str) -> Vec<Value> {
+/// Runs a method on one rank, resumed, and on `ranks` ranks, and compares them. Returns the steps of the first run.
+fn check_method(name: &str, ranks: &str) -> Vec<Value> {
     let scene = Scene::new();
     Checkpoint::new(8).write(&scene.path("other"));
     Checkpoint::new(7).with_scalar_head().write(&scene.path("judge"));
     for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/methods")).unwrap().flatten() {
         std::fs::copy(file.path(), scene.path(".").join(file.file_name())).unwrap();
     }
-    let (program, plan) = (format!("{name}.rlhf"), format!("{name}.plan"));
+
+    let program = format!("{name}.rlhf");
+    let plan = format!("{name}.plan");
     assert!(scene.read(&program).lines().count() <= 50);
     let numbers =
         |run: &str| -> Vec<Value> { scene.metrics(run, "step").iter().map(|line| line["metrics"].clone()).collect() };
+
     let ran = scene.train(&[&program, "--out", "one"]);
     // A random model seldom samples its end token, so R414 is right about it, and says nothing about the method.
     let mut warnings = ran.err.lines().filter(|line| line.contains('⚠') || line.contains("warning"));
@@ -38,10 +41,11 @@ fn holds(name: &str, ranks: &str) -> Vec<Value> {
         for (i, metrics) in one.iter().enumerate() {
             for (key, a) in metrics.as_object().unwrap() {
                 let b = &several[i][key];
-                assert!(
-                    a.as_f64().zip(b.as_f64()).map_or(a == b, |(a, b)| (a - b).abs() < 1e-5 * (1.0 + a.abs())),
-                    "{out} {key}: {a}, {b}"
-                );
+                let is_close = match (a.as_f64(), b.as_f64()) {
+                    (Some(a), Some(b)) => (a - b).abs() < 1e-5 * (1.0 + a.abs()),
+                    _ => a == b,
+                };
+                assert!(is_close, "{out} {key}: {a}, {b}");
             }
         }
     }
@@ -52,7 +56,7 @@ macro_rules! methods {
     ($($name:ident)*) => {$(
         #[test]
         fn $name() {
-            holds(stringify!($name), "2");
+            check_method(stringify!($name), "2");
         }
     )*};
 }
@@ -73,7 +77,7 @@ fn sampled_tokens(steps: &[Value]) -> Vec<f64> {
 #[test]
 fn treepo_and_reflection_sample_only_needed_tokens() {
     for name in ["treepo", "reflect"] {
-        let steps = holds(name, "3");
+        let steps = check_method(name, "3");
         assert!(series(&steps, "ended").iter().sum::<f64>() > 0.0, "{name}");
         assert_eq!(series(&steps, "grown"), [0.0; 4], "{name}");
         assert_eq!(sampled_tokens(&steps), series(&steps, "needed"), "{name}");
@@ -82,12 +86,12 @@ fn treepo_and_reflection_sample_only_needed_tokens() {
 
 #[test]
 fn prefix_rft_has_prefix_tokens_in_every_iteration() {
-    assert!(series(&holds("prefix_rft", "3"), "given").iter().all(|tokens| *tokens > 0.0));
+    assert!(series(&check_method("prefix_rft", "3"), "given").iter().all(|tokens| *tokens > 0.0));
 }
 
 #[test]
 fn rema_samples_each_role_with_its_own_model() {
-    let steps = holds("rema", "3");
+    let steps = check_method("rema", "3");
     for metric in ["planner_gap", "worker_gap"] {
         assert!(series(&steps, metric).iter().all(|gap| *gap < 1e-5), "{steps:?}");
     }
@@ -96,7 +100,7 @@ fn rema_samples_each_role_with_its_own_model() {
 
 #[test]
 fn spec_rl_samples_less_in_its_second_epoch() {
-    let steps = holds("spec_rl", "3");
+    let steps = check_method("spec_rl", "3");
     let sampled = sampled_tokens(&steps);
     assert_eq!(sampled, series(&steps, "needed"));
     assert_eq!(series(&steps, "accepted")[..2], [0.0; 2]);
@@ -105,6 +109,6 @@ fn spec_rl_samples_less_in_its_second_epoch() {
 
 #[test]
 fn spo_remembers_prompts_across_iterations() {
-    let known = series(&holds("spo", "3"), "known");
+    let known = series(&check_method("spo", "3"), "known");
     assert!(known[0] == 0.0 && known[3] >= 2.0, "{known:?}");
 }

@@ -33,8 +33,8 @@ step over d[B: 5], iterations: 1 {
 
 const RATIO: &str = "lp = logp(policy, roll)\n ratio = exp(lp - roll.logp)\n";
 
-/// Name, what stands above `train`, what stands in it.
-fn shapes() -> Vec<(&'static str, &'static str, String)> {
+/// The losses under test: a name, the statements before `train`, and the body of `train`.
+fn losses() -> Vec<(&'static str, &'static str, String)> {
     let ratio = |rest: &str| format!("{RATIO}{rest}\n log kl: mean(k3(lp, ref))");
     vec![
         ("tokens", "", ratio("minimize -mean(ratio * adv, [B, G, T])")),
@@ -86,7 +86,7 @@ fn graph(above: &str, inside: &str) -> Graph {
 
 /// Random lengths and tokens of one case.
 #[derive(Clone, Debug)]
-struct Draw {
+struct RandomBatch {
     /// Prompts of 1 to 6 tokens.
     prompts: Vec<Vec<u32>>,
     /// Responses of 0 to 12 tokens, enough for every rollout.
@@ -94,14 +94,14 @@ struct Draw {
     x: Vec<f64>,
 }
 
-fn draw() -> impl Strategy<Value = Draw> {
+fn draw() -> impl Strategy<Value = RandomBatch> {
     let ids = |lengths| prop::collection::vec(0u32..258, lengths);
     (
         prop::collection::vec(ids(1..7), ROWS),
         prop::collection::vec(ids(0..13), 3 * ROWS),
         prop::collection::vec(-1.0..1.0f64, ROWS),
     )
-        .prop_map(|(prompts, responses, x)| Draw { prompts, responses, x })
+        .prop_map(|(prompts, responses, x)| RandomBatch { prompts, responses, x })
 }
 
 /// The values before training, as a rank would have them.
@@ -109,21 +109,23 @@ struct Prepared {
     graph: Graph,
     train: Train,
     env: Env,
-    drawn: HashMap<RolloutId, Rollout>,
+    rollouts: HashMap<RolloutId, Rollout>,
     rows: AxisId,
     policy: Model,
 }
 
 impl Prepared {
-    fn new(graph: Graph, draw: &Draw, policy: &Model, anchor: &Model) -> Prepared {
+    fn new(graph: Graph, draw: &RandomBatch, policy: &Model, anchor: &Model) -> Prepared {
         let mut env = Env { iteration: 1.0, iterations: 1.0, ..Env::default() };
         for (i, axis) in graph.axes.iter().enumerate() {
             if let rlhf_lang::graph::AxisSize::Fixed(n) = axis.size {
                 env.shapes.set(AxisId(i as u32), n);
             }
         }
-        let mut drawn = HashMap::new();
-        let (mut train, mut rows) = (None, AxisId(0));
+
+        let mut rollouts = HashMap::new();
+        let mut train = None;
+        let mut rows = AxisId(0);
         for id in graph.order(Scope::Step) {
             match &graph.dag.node(id).kind {
                 NodeKind::Load { axis, columns, .. } => {
@@ -136,23 +138,23 @@ impl Prepared {
                     }
                 }
                 NodeKind::Generate { rollout, members, .. } => {
-                    let made = sampled(&graph, *rollout, draw, policy);
-                    bind(&graph, made, members, &mut env, &mut drawn);
+                    let batch = sampled(&graph, *rollout, draw, policy);
+                    bind(&graph, batch, members, &mut env, &mut rollouts);
                 }
                 NodeKind::Answer { rollout, members, .. } => {
-                    let made = sampled(&graph, *rollout, draw, policy);
-                    bind(&graph, made, members, &mut env, &mut drawn);
+                    let batch = sampled(&graph, *rollout, draw, policy);
+                    bind(&graph, batch, members, &mut env, &mut rollouts);
                 }
                 NodeKind::Select { from, by, rollout, members } => {
                     let axes = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.clone();
                     let chosen = expr::responses(&graph, by, &axes(*from), &axes(*rollout), &mut env);
                     let group =
                         graph.rollout(*rollout).group.map_or(1, |g| env.shapes.length(g).expect("a fixed axis"));
-                    let made = drawn[from].pick(*rollout, &chosen.expect("sound"), group);
-                    bind(&graph, made, members, &mut env, &mut drawn);
+                    let batch = rollouts[from].pick(*rollout, &chosen.expect("sound"), group);
+                    bind(&graph, batch, members, &mut env, &mut rollouts);
                 }
                 NodeKind::Forward(forward) => {
-                    let scores = anchor.score(&token_batch(&drawn[&forward.rollout]), forward.temperature, false);
+                    let scores = anchor.score(&token_batch(&rollouts[&forward.rollout]), forward.temperature, false);
                     for (output, value) in &forward.outputs {
                         assert_eq!(*output, ForwardOutput::Logp);
                         let axes = graph.value(*value).ty.axes.clone();
@@ -168,20 +170,23 @@ impl Prepared {
             }
             env.settle(&graph).expect("conditions of data");
         }
-        Prepared { train: train.expect("the program trains"), graph, env, drawn, rows, policy: policy.snapshot() }
+
+        Prepared { train: train.expect("the program trains"), graph, env, rollouts, rows, policy: policy.snapshot() }
     }
 
     fn measure(&self, rows: &[usize], micro_tokens: usize) -> (Update, Tensor) {
         let mut model = self.policy.snapshot();
-        let drawn: Vec<Rollout> = self.train.forwards.iter().map(|f| self.drawn[&f.rollout].select(rows)).collect();
+        let rollouts: Vec<Rollout> =
+            self.train.forwards.iter().map(|f| self.rollouts[&f.rollout].select(rows)).collect();
         let mut env = self.env.restrict(self.rows, rows).expect("these rows");
-        let done = forward_backward(&self.graph, &self.train, &mut env, &drawn, &mut model, micro_tokens);
-        let done = done.expect("a sound loss");
+
+        let update = forward_backward(&self.graph, &self.train, &mut env, &rollouts, &mut model, micro_tokens);
+        let update = update.expect("a sound loss");
         let gradient = match model.gradient() {
             Some(gradient) => gradient.copy(),
             None => model.flat().zeros_like(),
         };
-        (done, gradient)
+        (update, gradient)
     }
 
     fn whole(&self, micro_tokens: usize) -> (Update, Tensor) {
@@ -189,7 +194,7 @@ impl Prepared {
     }
 }
 
-fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Rollout {
+fn sampled(graph: &Graph, rollout: RolloutId, draw: &RandomBatch, policy: &Model) -> Rollout {
     let group = if graph.rollout(rollout).group.is_some() { 3 } else { 1 };
     // Rollouts of one response per row take different ones.
     let skip = match group {
@@ -203,18 +208,19 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Ro
         env_tokens: vec![],
         routing: vec![],
     };
-    let own = policy.score(&rows, 1.0, false).logp;
-    // As an older version would have sampled.
+
+    let logp = policy.score(&rows, 1.0, false).logp;
+    // Perturb the log-probabilities, as if older weights had sampled the tokens.
     let tokens: Vec<f32> = rows.responses.iter().flatten().map(|t| *t as f32).collect();
     let shift = Tensor::from_slice(&tokens).sin() * 0.1;
-    Rollout::whole(rollout, &rows, &(own + shift)).expect("a rollout")
+    Rollout::whole(rollout, &rows, &(logp + shift)).expect("a rollout")
 }
 
 fn token_batch(rollout: &Rollout) -> TokenBatch {
     TokenBatch {
-        prompts: rollout.own().step_by(rollout.group).map(|(_, own)| own.prompt.clone()).collect(),
+        prompts: rollout.own().step_by(rollout.group).map(|(_, response)| response.prompt.clone()).collect(),
         group: rollout.group,
-        responses: rollout.own().map(|(_, own)| own.tokens.clone()).collect(),
+        responses: rollout.own().map(|(_, response)| response.tokens.clone()).collect(),
         env_tokens: vec![],
         routing: vec![],
     }
@@ -222,20 +228,20 @@ fn token_batch(rollout: &Rollout) -> TokenBatch {
 
 fn bind(
     graph: &Graph,
-    made: Rollout,
+    batch: Rollout,
     members: &[(Member, ValueId)],
     env: &mut Env,
-    drawn: &mut HashMap<RolloutId, Rollout>,
+    rollouts: &mut HashMap<RolloutId, Rollout>,
 ) {
-    let tokens = graph.rollout(made.id).tokens;
+    let tokens = graph.rollout(batch.id).tokens;
     let parents = graph.axis(tokens).parents.clone();
-    env.shapes.set_ragged(tokens, parents, made.offsets());
+    env.shapes.set_ragged(tokens, parents, batch.offsets());
     for (member, value) in members {
         assert_eq!(*member, Member::Logp);
         let axes = graph.value(*value).ty.axes.clone();
-        env.values.insert(*value, Value::num(axes, &made.logp()));
+        env.values.insert(*value, Value::num(axes, &batch.logp()));
     }
-    drawn.insert(made.id, made);
+    rollouts.insert(batch.id, batch);
 }
 
 fn load(seed: u64) -> Model {
@@ -247,28 +253,29 @@ fn load(seed: u64) -> Model {
 }
 
 /// The largest difference, relative to the largest number.
-fn apart(a: &Tensor, b: &Tensor) -> f64 {
+fn relative_error(a: &Tensor, b: &Tensor) -> f64 {
     let largest = |t: &Tensor| t.abs().max().double_value(&[]);
     largest(&(a - b)) / largest(b).max(1e-6)
 }
 
-fn near(found: f64, expected: f64, what: &str) {
-    let error = (found - expected).abs() / expected.abs().max(1e-2);
-    assert!(error <= 1e-5, "{what}: {found} instead of {expected}");
+fn assert_close(actual: f64, expected: f64, what: &str) {
+    let error = (actual - expected).abs() / expected.abs().max(1e-2);
+    assert!(error <= 1e-5, "{what}: {actual} instead of {expected}");
 }
 
-fn holds(draw: &Draw, budget: usize) {
-    let (own, anchor) = (load(7), load(8));
-    for (name, above, inside) in shapes() {
-        let prepared = Prepared::new(graph(above, &inside), draw, &own, &anchor);
+fn assert_budget_has_no_effect(draw: &RandomBatch, budget: usize) {
+    let policy = load(7);
+    let anchor = load(8);
+    for (name, above, inside) in losses() {
+        let prepared = Prepared::new(graph(above, &inside), draw, &policy, &anchor);
         let (whole, gradient) = prepared.whole(usize::MAX);
         for budget in [1, budget] {
-            let (cut, of_cut) = prepared.whole(budget);
-            near(cut.loss, whole.loss, name);
-            for (a, b) in cut.metrics.iter().zip(&whole.metrics) {
-                near(*a, *b, name);
+            let (split, split_gradient) = prepared.whole(budget);
+            assert_close(split.loss, whole.loss, name);
+            for (a, b) in split.metrics.iter().zip(&whole.metrics) {
+                assert_close(*a, *b, name);
             }
-            let worst = apart(&of_cut, &gradient);
+            let worst = relative_error(&split_gradient, &gradient);
             assert!(worst <= 1e-5, "{name}: gradients differ by {worst:e}");
         }
     }
@@ -276,9 +283,9 @@ fn holds(draw: &Draw, budget: usize) {
 
 #[test]
 fn coupling_arises_only_from_non_additive_losses() {
-    for (name, above, inside) in shapes() {
+    for (name, above, inside) in losses() {
         let graph = graph(above, &inside);
-        let found = graph.dag.order().find_map(|id| match &graph.dag.node(id).kind {
+        let actual = graph.dag.order().find_map(|id| match &graph.dag.node(id).kind {
             NodeKind::Train(train) => Some(Coupling::of(&graph, train)),
             _ => None,
         });
@@ -287,22 +294,24 @@ fn coupling_arises_only_from_non_additive_losses() {
             "live choice" => Coupling::All,
             _ => Coupling::Response,
         };
-        assert_eq!(found, Some(expected), "{name}");
+        assert_eq!(actual, Some(expected), "{name}");
     }
 }
 
 #[test]
 fn micro_batches_differentiate_each_token_once() {
-    let (own, anchor) = (load(7), load(8));
-    let draw = Draw {
+    let policy = load(7);
+    let anchor = load(8);
+    let draw = RandomBatch {
         prompts: vec![vec![1, 2]; ROWS],
         responses: (0..3 * ROWS as u32).map(|r| vec![r; 1 + r as usize % 7]).collect(),
         x: vec![1.0; ROWS],
     };
     let tokens: usize = draw.responses.iter().map(Vec::len).sum();
+
     let chosen = |name: &str| ["tokens", "responses", "sequence", "group", "whole-batch constants"].contains(&name);
-    for (name, above, inside) in shapes().into_iter().filter(|(name, ..)| chosen(name)) {
-        let prepared = Prepared::new(graph(above, &inside), &draw, &own, &anchor);
+    for (name, above, inside) in losses().into_iter().filter(|(name, ..)| chosen(name)) {
+        let prepared = Prepared::new(graph(above, &inside), &draw, &policy, &anchor);
         // One response, about one group, and everything in a micro-batch.
         for budget in [1, 20, usize::MAX] {
             assert_eq!(prepared.whole(budget).0.differentiated, tokens, "{name} in passes of {budget}");
@@ -315,16 +324,18 @@ proptest! {
 
     #[test]
     fn slow_update_is_independent_of_the_token_budget(draw in draw(), budget in 2usize..80) {
-        holds(&draw, budget);
+        assert_budget_has_no_effect(&draw, budget);
     }
 
     #[test]
     fn excluded_rows_affect_neither_loss_nor_gradient(draw in draw()) {
-        let (own, anchor) = (load(7), load(8));
+        let policy = load(7);
+        let anchor = load(8);
         let above = "rows D = B where x > 0";
         let inside = format!("{RATIO} minimize -mean(ratio * s, [D, G, T])");
-        let prepared = Prepared::new(graph(above, &inside), &draw, &own, &anchor);
+        let prepared = Prepared::new(graph(above, &inside), &draw, &policy, &anchor);
         let (whole, gradient) = prepared.whole(usize::MAX);
+
         let mut other = draw.clone();
         for row in (0..ROWS).filter(|r| draw.x[*r] <= 0.0) {
             other.prompts[row] = vec![1, 2, 3];
@@ -332,27 +343,31 @@ proptest! {
                 *response = vec![5; 4];
             }
         }
-        let changed = Prepared::new(graph(above, &inside), &other, &own, &anchor);
-        let (after, of_changed) = changed.whole(usize::MAX);
-        near(after.loss, whole.loss, "loss");
-        prop_assert!(apart(&of_changed, &gradient) <= 1e-5);
+
+        let changed = Prepared::new(graph(above, &inside), &other, &policy, &anchor);
+        let (after, changed_gradient) = changed.whole(usize::MAX);
+        assert_close(after.loss, whole.loss, "loss");
+        prop_assert!(relative_error(&changed_gradient, &gradient) <= 1e-5);
     }
 
     #[test]
     fn losses_of_minibatches_average_to_the_loss_of_all_rows(mut draw in draw()) {
-        // Every row counts alike where every row has one denominator.
+        // With no empty response, all rows have the same weight in the mean.
         draw.responses.iter_mut().for_each(|r| r.push(9));
-        let (own, anchor) = (load(7), load(8));
+        let policy = load(7);
+        let anchor = load(8);
         let inside = format!("{RATIO} minimize -mean(mean(ratio * s, T), [B, G])");
-        let prepared = Prepared::new(graph("", &inside), &draw, &own, &anchor);
+        let prepared = Prepared::new(graph("", &inside), &draw, &policy, &anchor);
         let (whole, gradient) = prepared.whole(usize::MAX);
+
         let parts: Vec<(Update, Tensor)> = (0..ROWS).map(|r| prepared.measure(&[r], usize::MAX)).collect();
         let loss = parts.iter().map(|(u, _)| u.loss).sum::<f64>() / ROWS as f64;
-        near(loss, whole.loss, "loss");
+        assert_close(loss, whole.loss, "loss");
+
         let mut sum = gradient.zeros_like();
         for (_, part) in &parts {
             sum += part;
         }
-        prop_assert!(apart(&(sum / ROWS as f64), &gradient) <= 1e-5);
+        prop_assert!(relative_error(&(sum / ROWS as f64), &gradient) <= 1e-5);
     }
 }

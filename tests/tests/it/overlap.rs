@@ -3,7 +3,7 @@
 
 use rlhf_test_support::{Checkpoint, Scene};
 
-use crate::gpu::{on_gpus, same_metrics};
+use crate::gpu::{assert_metrics_close, on_gpus};
 
 const SFT: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
@@ -35,7 +35,7 @@ fn slow_overlap_gives_the_numbers_of_one_rank() {
         for layout in layouts {
             let ran = on_gpus(&scene, "4", &SMALL, &["--layout", layout, "--out", layout]);
             assert_eq!(ran.code, 0, "{layout}: {}{}", ran.out, ran.err);
-            same_metrics(&scene, layout, "cpu");
+            assert_metrics_close(&scene, layout, "cpu");
         }
     }
 }

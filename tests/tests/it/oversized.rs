@@ -42,9 +42,9 @@ fn assert_ends(program: &str, code: i32, part: &str) {
     shell.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
 
     let ran = ran(shell.current_dir(scene.path("")).output().unwrap());
-    let said = ran.out + &ran.err;
-    assert!(ran.code == code && said.contains(part), "{said}");
-    assert!(code == 0 || said.split_once(part).is_some_and(|(_, rest)| rest.contains("p.rlhf:")), "{said}");
+    let output = ran.out + &ran.err;
+    assert!(ran.code == code && output.contains(part), "{output}");
+    assert!(code == 0 || output.split_once(part).is_some_and(|(_, rest)| rest.contains("p.rlhf:")), "{output}");
 }
 
 #[test]

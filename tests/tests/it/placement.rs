@@ -123,7 +123,7 @@ step over sums[B: 4], iterations: 3 {
 }
 "#;
 
-/// A plan: a layout for all calls from rank 0 on, and calls that lie elsewhere or otherwise.
+/// A default layout that starts at rank 0, and overrides as (call, first rank, layout).
 type Plan = (&'static str, &'static [(&'static str, usize, &'static str)]);
 
 /// For each program, plans on 1, 2, 4 and 8 ranks.
@@ -206,16 +206,16 @@ fn placement(graph: &Graph, (layout, others): &Plan) -> Placement {
         let mesh = Mesh { first: *first, layout: parse(layout) };
         placement.ranks = placement.ranks.max(mesh.ranks().end);
         let named = |id: &u32| graph.dag.node(NodeId(*id)).name == *name;
-        let own: Vec<u32> = placement.calls.keys().copied().filter(named).collect();
-        assert!(!own.is_empty(), "no call `{name}`");
-        placement.calls.extend(own.into_iter().map(|id| (id, mesh)));
+        let calls: Vec<u32> = placement.calls.keys().copied().filter(named).collect();
+        assert!(!calls.is_empty(), "no call `{name}`");
+        placement.calls.extend(calls.into_iter().map(|id| (id, mesh)));
     }
     placement.machine = placement.ranks;
     placement
 }
 
-/// What a run leaves.
-struct Left {
+/// The results of a run that must not depend on its plan.
+struct RunOutput {
     /// All metrics of all iterations and evaluations.
     metrics: Vec<(String, f64)>,
     /// The sampled responses.
@@ -273,21 +273,23 @@ type Settings = &'static [(&'static str, &'static str)];
 
 const SMALL_SIZES: Settings = &[("RLHF_TEST_SIZES", "small")];
 
-fn run(scene: &Scene, job: Job, out: &str) -> Left {
+fn run(scene: &Scene, job: Job, out: &str) -> RunOutput {
     run_with(scene, job, out, &[])
 }
 
-fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left {
+fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> RunOutput {
     let path = |name: &str| scene.path(name).display().to_string();
     std::fs::create_dir_all(path(out)).expect("a folder");
     job.out = path(out);
-    let (graph, placement) = (&job.graph, &job.placement);
+    let graph = &job.graph;
+    let placement = &job.placement;
     let file = format!("{out}/job.json");
     scene.write(&file, &serde_json::to_string(&job).expect("a job"));
-    let meet = meeting_point();
+
+    let address = meeting_point();
     let ranks = placement.ranks;
     let start = |rank| {
-        let rank_args = RankArgs { rank, ranks, meet: meet.clone() };
+        let rank_args = RankArgs { rank, ranks, meet: address.clone() };
         let mut command = Command::new(rlhf_test_support::executable("rlhf-rank"));
         command.arg("run").arg(scene.path(&file));
         if ranks > 1 {
@@ -296,14 +298,16 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         child.envs(settings.iter().copied()).env("OMP_NUM_THREADS", "1").env("OMP_WAIT_POLICY", "PASSIVE").spawn()
     };
+
     let mut children: Vec<Child> = (0..ranks).map(|r| start(r).expect("a rank starts")).collect();
     for (rank, child) in children.iter_mut().enumerate() {
-        let mut said = String::new();
+        let mut stdout = String::new();
         let events = child.stdout.as_mut().expect("a pipe");
-        events.read_to_string(&mut said).expect("text");
-        let ended = child.wait().expect("it ends");
-        assert!(ended.success(), "{out}: rank {rank} of {placement:?}: {said}");
+        events.read_to_string(&mut stdout).expect("text");
+        let status = child.wait().expect("it ends");
+        assert!(status.success(), "{out}: rank {rank} of {placement:?}: {stdout}");
     }
+
     let mut metrics = vec![];
     for line in scene.lines(&format!("{out}/metrics.jsonl")) {
         for (name, value) in line["metrics"].as_object().expect("metrics") {
@@ -311,14 +315,16 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
             metrics.push((format!("{} {} {name}", line["kind"], line["iteration"]), number));
         }
     }
-    // Their order within a line is that in which they reach rank 0.
+    // Metrics are written in the order in which they reach rank 0.
     metrics.sort_by(|a, b| a.0.cmp(&b.0));
+
     let samples = if Path::new(&path(&format!("{out}/samples.jsonl"))).is_file() {
         scene.lines(&format!("{out}/samples.jsonl"))
     } else {
         vec![]
     };
     let text = |line: &Value| format!("{} {} {}", line["row"], line["sample"], line["response"]);
+
     let mut weights = BTreeMap::new();
     for model in &graph.models {
         let file = scene.path(&format!("{out}/{}/model.safetensors", model.name));
@@ -328,29 +334,30 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
             }
         }
     }
-    Left { metrics, samples: samples.iter().map(text).collect(), weights }
+
+    RunOutput { metrics, samples: samples.iter().map(text).collect(), weights }
 }
 
-/// The largest relative difference of a tensor's numbers, by its largest one.
-fn apart(a: &Tensor, b: &Tensor) -> f64 {
+/// The largest difference between two tensors, relative to the largest magnitude in `b`.
+fn relative_error(a: &Tensor, b: &Tensor) -> f64 {
     let difference = (a - b).abs().max().double_value(&[]);
     difference / b.abs().max().double_value(&[]).max(1e-12)
 }
 
 /// A program with its numbers on one rank.
-struct Alone {
+struct Baseline {
     scene: Scene,
     graph: Graph,
-    left: Left,
+    output: RunOutput,
 }
 
-impl Alone {
-    fn new(name: &str, text: &str) -> Alone {
-        Alone::with_files(name, text, &[])
+impl Baseline {
+    fn new(name: &str, text: &str) -> Baseline {
+        Baseline::with_files(name, text, &[])
     }
 
-    /// [`Alone::new`] for a program that reads files with these names and contents.
-    fn with_files(name: &str, text: &str, files: &[(&str, &str)]) -> Alone {
+    /// [`Baseline::new`] for a program that reads files with these names and contents.
+    fn with_files(name: &str, text: &str, files: &[(&str, &str)]) -> Baseline {
         let scene = Scene::new();
         for (name, text) in files {
             scene.write(name, text);
@@ -361,46 +368,53 @@ impl Alone {
         balanced.config["output_router_logits"] = true.into();
         balanced.config["router_aux_loss_coef"] = 0.1.into();
         balanced.write(&scene.path("balanced"));
+
         let graph = graph(name, text);
-        let left = run(&scene, job(&scene, &graph, &Placement::single(&graph)), "alone");
-        assert!(left.metrics.len() > 3 && !left.weights.is_empty());
-        assert!(left.weights.values().all(|t| t.kind() == Kind::Double));
-        Alone { scene, graph, left }
+        let output = run(&scene, job(&scene, &graph, &Placement::single(&graph)), "alone");
+        assert!(output.metrics.len() > 3 && !output.weights.is_empty());
+        assert!(output.weights.values().all(|t| t.kind() == Kind::Double));
+        Baseline { scene, graph, output }
     }
 
-    /// Runs the program on a plan and compares everything it leaves.
-    fn holds(&self, placement: &Placement, plan: &str) {
-        self.holds_with(placement, plan, &[]);
+    /// Runs the program on a plan, and compares its samples, metrics and weights with those of one rank.
+    fn assert_matches(&self, placement: &Placement, plan: &str) {
+        self.assert_matches_with(placement, plan, &[]);
     }
 
-    fn holds_with(&self, placement: &Placement, plan: &str, settings: Settings) {
-        let (found, alone) =
-            (run_with(&self.scene, job(&self.scene, &self.graph, placement), "planned", settings), &self.left);
+    fn assert_matches_with(&self, placement: &Placement, plan: &str, settings: Settings) {
+        let actual = run_with(&self.scene, job(&self.scene, &self.graph, placement), "planned", settings);
+        let baseline = &self.output;
         std::fs::remove_dir_all(self.scene.path("planned")).expect("it is there");
-        assert_eq!(found.samples, alone.samples, "{plan}");
-        assert_eq!(found.metrics.len(), alone.metrics.len(), "{plan}");
-        for ((metric, a), (_, b)) in found.metrics.iter().zip(&alone.metrics) {
-            let same = (a - b).abs() <= 1e-9 * b.abs().max(1.0) || a.is_nan() && b.is_nan();
-            assert!(same, "{plan}: {metric} is {a}, alone {b}");
+
+        assert_eq!(actual.samples, baseline.samples, "{plan}");
+        assert_eq!(actual.metrics.len(), baseline.metrics.len(), "{plan}");
+        for ((metric, a), (_, b)) in actual.metrics.iter().zip(&baseline.metrics) {
+            let is_close = (a - b).abs() <= 1e-9 * b.abs().max(1.0) || a.is_nan() && b.is_nan();
+            assert!(is_close, "{plan}: {metric} is {a}, alone {b}");
         }
-        assert_eq!(found.weights.len(), alone.weights.len(), "{plan}");
-        for (tensor, b) in &alone.weights {
-            let apart = apart(&found.weights[tensor], b);
-            assert!(apart <= 1e-9, "{plan}: {tensor} is {apart:e} apart");
+
+        assert_eq!(actual.weights.len(), baseline.weights.len(), "{plan}");
+        for (tensor, b) in &baseline.weights {
+            let error = relative_error(&actual.weights[tensor], b);
+            assert!(error <= 1e-9, "{plan}: {tensor} is {error:e} apart");
         }
     }
 }
 
-fn check(name: &str, text: &str, plans: &[Plan]) {
-    let alone = Alone::new(name, text);
+fn assert_plans_match(name: &str, text: &str, plans: &[Plan]) {
+    let baseline = Baseline::new(name, text);
     for (i, plan) in plans.iter().enumerate() {
         // Every other plan crosses the size thresholds too.
         let settings = [SMALL_SIZES, &[]][i % 2];
-        alone.holds_with(&placement(&alone.graph, plan), &format!("{name} {plan:?} {settings:?}"), settings);
+        baseline.assert_matches_with(
+            &placement(&baseline.graph, plan),
+            &format!("{name} {plan:?} {settings:?}"),
+            settings,
+        );
     }
 }
 
-/// Numbers below a bound, in an order that the seed fixes.
+/// A seeded linear congruential generator.
 struct Random(u64);
 
 impl Random {
@@ -416,8 +430,8 @@ fn random_plan(graph: &Graph, random: &mut Random) -> Placement {
     placement.ranks = 4;
     placement.machine = 1 + random.below(4);
     for mesh in placement.calls.values_mut() {
-        let cuts = [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2)];
-        let (tp, pp) = cuts[random.below(cuts.len())];
+        let degrees = [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2)];
+        let (tp, pp) = degrees[random.below(degrees.len())];
         let dp = 1 + random.below(4 / (tp * pp));
         mesh.layout = Layout {
             dp,
@@ -436,55 +450,57 @@ fn random_plan(graph: &Graph, random: &mut Random) -> Placement {
 
 #[test]
 fn slow_random_plans_pass_rehearsal_and_match_one_rank() {
-    let alone = Alone::new("ppo", PPO);
+    let baseline = Baseline::new("ppo", PPO);
     let mut random = Random(11);
     for i in 0..200 {
-        let placement = random_plan(&alone.graph, &mut random);
-        let programs = RankProgram::all(&alone.graph, &placement);
-        let rehearsal = rehearse(&alone.graph, &placement, &programs);
+        let placement = random_plan(&baseline.graph, &mut random);
+        let programs = RankProgram::all(&baseline.graph, &placement);
+        let rehearsal = rehearse(&baseline.graph, &placement, &programs);
         assert!(rehearsal.is_ok(), "{placement:?}: {rehearsal:?}");
         if i % 50 == 0 {
-            alone.holds(&placement, &placement.source(&alone.graph));
+            baseline.assert_matches(&placement, &placement.source(&baseline.graph));
         }
     }
 }
 
-/// Optimizers of replicas that share their state keep the exact weights in parts.
+/// Under ZeRO, the f32 master weights are sharded across replicas.
 #[test]
 fn slow_ema_tracks_bf16_weights_under_every_zero_stage() {
     let scene = Scene::new();
     Checkpoint::new(9).with_scalar_head().write(&scene.path("judge"));
-    // An average that goes all the way is what it follows.
+    // With a rate of 1, the EMA equals the trained model.
     let graph = graph("ppo", &PPO.replace("actor, 0.25)", "actor, 1)"));
     for layout in ["d2", "d2z1", "d2z2", "d2z3"] {
         let mut job = job(&scene, &graph, &placement(&graph, &(layout, &[])));
-        (job.exact, job.dtype) = (false, Dtype::Bf16);
+        job.exact = false;
+        job.dtype = Dtype::Bf16;
         let weights = run(&scene, job, layout).weights;
-        let followed = |name: &String| name.strip_prefix("anchor ").map(|n| format!("actor {n}"));
-        let pairs = weights.iter().filter_map(|(n, w)| Some((w, followed(n)?)));
+
+        let source_name = |name: &String| name.strip_prefix("anchor ").map(|n| format!("actor {n}"));
+        let pairs = weights.iter().filter_map(|(n, w)| Some((w, source_name(n)?)));
         assert!(pairs.clone().count() > 0);
         for (average, name) in pairs {
-            assert_eq!(apart(average, &weights[&name]), 0.0, "{layout}: {name}");
+            assert_eq!(relative_error(average, &weights[&name]), 0.0, "{layout}: {name}");
         }
     }
 }
 
 #[test]
 fn slow_ppo_gives_the_same_numbers_on_every_plan() {
-    check("ppo", PLANS[0].1, PLANS[0].2);
+    assert_plans_match("ppo", PLANS[0].1, PLANS[0].2);
 }
 
 #[test]
 fn grpo_gives_the_same_numbers_on_every_plan() {
-    check("grpo", PLANS[1].1, PLANS[1].2);
+    assert_plans_match("grpo", PLANS[1].1, PLANS[1].2);
 }
 
 #[test]
 fn slow_dpo_gives_the_same_numbers_on_every_plan() {
-    check("dpo", PLANS[2].1, PLANS[2].2);
+    assert_plans_match("dpo", PLANS[2].1, PLANS[2].2);
 }
 
 #[test]
 fn slow_remax_on_moe_gives_the_same_numbers_on_every_plan() {
-    check("remax", PLANS[3].1, PLANS[3].2);
+    assert_plans_match("remax", PLANS[3].1, PLANS[3].2);
 }

@@ -50,7 +50,7 @@ fn weights(scene: &Scene, dir: &str) -> Tensor {
 }
 
 /// The share of the change from `model` to `exact` that the weights `rounded` have.
-fn kept(scene: &Scene, rounded: &Tensor, exact: &str) -> f64 {
+fn kept_fraction(scene: &Scene, rounded: &Tensor, exact: &str) -> f64 {
     let start = weights(scene, "model");
     let change = weights(scene, exact) - &start;
     ((rounded - start).dot(&change) / change.dot(&change)).double_value(&[])
@@ -58,7 +58,7 @@ fn kept(scene: &Scene, rounded: &Tensor, exact: &str) -> f64 {
 
 #[track_caller]
 fn assert_keeps(scene: &Scene, rounded: &str, exact: &str) {
-    let kept = kept(scene, &weights(scene, rounded), exact);
+    let kept = kept_fraction(scene, &weights(scene, rounded), exact);
     assert!((0.9..1.1).contains(&kept), "{rounded} has {kept} of the change of {exact}");
 }
 
@@ -75,10 +75,12 @@ fn bf16_keeps_small_updates_unless_rounding_to_nearest() {
     train(&scene, "f32", &[], "");
     train(&scene, "bf16", &[], "--dtype bf16");
     assert_keeps(&scene, "bf16/policy", "f32/policy");
+
     train(&scene, "bytes", &[("adamw(lr", "adamw(lr, bits: 8")], "--dtype bf16");
     assert_keeps(&scene, "bytes/policy", "f32/policy");
+
     train(&scene, "nearest", &[NEAREST], "--dtype bf16");
-    assert!(kept(&scene, &weights(&scene, "nearest/policy"), "f32/policy") < 0.2);
+    assert!(kept_fraction(&scene, &weights(&scene, "nearest/policy"), "f32/policy") < 0.2);
 }
 
 #[test]
@@ -145,10 +147,12 @@ fn rounding_defaults_to_nearest_for_older_runs() {
     let scene = scene();
     // Adapters have no offsets, so this state is what earlier versions stored.
     train(&scene, "old", &[LORA], "--dtype bf16 --iterations 2");
+
     let mut job: Value = serde_json::from_str(&scene.read("old/resume-state/job.json")).expect("a job");
     assert!(job.as_object_mut().and_then(|job| job.remove("rounding")).is_some());
     let mut index = SaveIndex::open(&scene.path("old/resume-state")).expect("a state").expect("an index");
     index.write("job.json", &job.to_string()).and_then(|()| index.finish()).expect("the state is writable");
+
     scene.train(&["--resume", "old"]);
     train(&scene, "nearest", &[LORA, NEAREST], "--dtype bf16");
     assert!(weights(&scene, "old/policy").equal(&weights(&scene, "nearest/policy")));
@@ -187,6 +191,7 @@ fn adapter_merge_keeps_small_updates_on_save_and_on_load() {
     let saved = train(&scene, "lora", &[LORA], "lr=3e-5 --dtype bf16 --layout d2z3");
     train(&scene, "exact", &[], "base=lora/policy-adapter lr=0");
     assert_keeps(&scene, "lora/policy", "exact/policy");
+
     let loaded = train(&scene, "loaded", &[], "base=lora/policy-adapter lr=0 --dtype bf16");
     assert_moves_the_same_weights(&scene, "loaded/policy", "lora/policy");
     assert!(![saved, loaded].iter().any(|ran| ran.err.contains("rounds away")));
@@ -195,12 +200,12 @@ fn adapter_merge_keeps_small_updates_on_save_and_on_load() {
 #[test]
 fn f32_run_reports_the_bf16_rounding_loss_and_export_avoids_it() {
     let scene = scene();
-    let said = train(&scene, "f32", &[], "").err;
-    let words = Vec::from_iter(said.split_whitespace().filter(|word| *word != "│"));
+    let stderr = train(&scene, "f32", &[], "").err;
+    let words = Vec::from_iter(stderr.split_whitespace().filter(|word| *word != "│"));
     let percent = words.windows(2).find(|pair| pair[0] == "away").and_then(|pair| pair[1].parse::<f64>().ok());
     let nearest = weights(&scene, "f32/policy").to_kind(Kind::BFloat16).to_kind(Kind::Double);
-    let lost = 100.0 * (1.0 - kept(&scene, &nearest, "f32/policy"));
-    assert!(percent.is_some_and(|percent| (percent - lost).abs() < 3.0), "{lost}: {said}");
+    let lost = 100.0 * (1.0 - kept_fraction(&scene, &nearest, "f32/policy"));
+    assert!(percent.is_some_and(|percent| (percent - lost).abs() < 3.0), "{lost}: {stderr}");
 
     assert_eq!(scene.rlhf(&["export", "f32", "new/copy"]).code, 0);
     assert!(scene.read("new/copy/config.json").contains("bfloat16"));
@@ -215,8 +220,8 @@ fn benchmark_in_bf16_warns_of_an_f32_model() {
     for dtype in ["f32", "bf16"] {
         train(&scene, dtype, &[], &format!("--dtype {dtype}"));
         let mut command = scene.command(&["benchmark", dtype, "--tasks", "any", "--dtype", "bf16"]);
-        let said = ran(command.env("RLHF_PYTHON", "no-such-python").output().expect("rlhf starts")).err;
-        assert_eq!(said.contains("nearest bf16"), dtype == "f32", "{said}");
+        let stderr = ran(command.env("RLHF_PYTHON", "no-such-python").output().expect("rlhf starts")).err;
+        assert_eq!(stderr.contains("nearest bf16"), dtype == "f32", "{stderr}");
     }
 }
 
@@ -225,14 +230,14 @@ fn failed_export_reports_the_cause_and_leaves_no_files() {
     let scene = scene();
     train(&scene, "run", &[LORA], "");
     scene.write("run/policy/model.safetensors", "damaged");
-    for [model, out, why] in [
+    for [model, out, reason] in [
         ["run", "model", "exists already"],
         ["model", "new/copy", "is not part of a run"],
         ["run/policy-adapter", "new/copy", "only adapters"],
         ["run", "new/copy", "safetensors"],
     ] {
         let ran = scene.rlhf(&["export", model, out]);
-        assert!(ran.code != 0 && ran.err.contains(why), "{}", ran.err);
+        assert!(ran.code != 0 && ran.err.contains(reason), "{}", ran.err);
     }
     assert_eq!(scene.path("new").read_dir().expect("the parent").count(), 0);
 }

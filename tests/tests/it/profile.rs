@@ -22,27 +22,30 @@ step over sums[B: 2], iterations: 1 {
 fn slow_profile_measures_each_operation_once_per_size_and_rank_count() {
     let scene = Scene::new();
     scene.write("mine.rlhf", PROGRAM);
-    let read = || -> Machine {
+    let measure = || -> Machine {
         let ran = scene.rlhf(&["profile", "mine.rlhf", "--output", "machine.json"]);
         assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
         serde_json::from_str(&scene.read("machine.json")).expect("a profile")
     };
-    let machine = read();
+
+    let machine = measure();
     let ranks: Vec<usize> = machine.shared.iter().map(|s| s.ranks).collect();
     assert_eq!((ranks[0], ranks.last()), (1, Some(&machine.cores)));
     for shared in &machine.shared {
         assert_eq!(shared.link.is_some(), shared.ranks > 1);
         assert!(shared.process > 0 && shared.threads > 0);
+
         let points = &shared.profile.points;
-        assert!(points.iter().all(|p| p.seconds > 0.0));
-        let key = |p: &rlhf_plan::estimate::profile::Point| (format!("{:?}", p.op), p.size as u64);
-        let different: BTreeSet<_> = points.iter().map(key).collect();
-        assert_eq!(different.len(), points.len());
-        let operations: BTreeSet<_> = different.iter().map(|(op, _)| op).collect();
+        assert!(points.iter().all(|point| point.seconds > 0.0));
+        let key = |point: &rlhf_plan::estimate::profile::Point| (format!("{:?}", point.op), point.size as u64);
+        let distinct: BTreeSet<_> = points.iter().map(key).collect();
+        assert_eq!(distinct.len(), points.len());
+        let operations: BTreeSet<_> = distinct.iter().map(|(op, _)| op).collect();
         assert_eq!(operations.len(), 8, "{operations:?}");
     }
+
     // Measured again, points are replaced.
-    let again = read();
+    let again = measure();
     let counts = |m: &Machine| m.shared.iter().map(|s| s.profile.points.len()).collect::<Vec<_>>();
     assert_eq!(counts(&again), counts(&machine));
 }

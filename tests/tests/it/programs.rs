@@ -18,6 +18,7 @@ fn scene() -> Scene {
     model.config["max_position_embeddings"] = 2048.into();
     model.write(&scene.path("model"));
     model.with_scalar_head().write(&scene.path("judge"));
+
     for (path, text) in rlhf_shipped::data() {
         // Evaluations read every row of their file.
         let rows = if path.ends_with(".held.jsonl") { 4 } else { usize::MAX };
@@ -36,17 +37,18 @@ fn every_shipped_program_runs_and_logs_numbers() {
     for (name, text) in programs.filter(|(name, _)| !TASKS.contains(name)) {
         let file = format!("{name}.rlhf");
         scene.write(&file, text);
-        let given = CHECKPOINTS
+        let params = CHECKPOINTS
             .iter()
             .filter(|(param, _)| *param == "base" || text.contains(&format!("param {param}: checkpoint")))
             .map(|(param, path)| format!("{param}={path}"));
-        let given: Vec<String> = given.collect();
+        let params: Vec<String> = params.collect();
         let mut args = vec![file.as_str(), "--iterations", "2", "--out", name];
-        args.extend(given.iter().map(String::as_str));
+        args.extend(params.iter().map(String::as_str));
         if *name == "gsm8k" {
             args.extend(["batch=1", "limit=8", "problems=2"]);
         }
         scene.train(&args);
+
         let steps = scene.metrics(name, "step");
         assert_eq!(steps.len(), 2, "{name}");
         for line in &steps {
@@ -168,6 +170,7 @@ fn train_port(scene: &Scene, checkpoint: &str, sizes: &[(&str, &str)], sources: 
         assert!(program.contains(large), "the port has no `{large}`");
         program = program.replace(large, small);
     }
+
     scene.write("mine.rlhf", &program);
     let common = ["mine.rlhf", "--iterations=2", "--out=run"];
     scene.train(&[&common[..], sources].concat());
@@ -190,6 +193,7 @@ fn trl_script_trains_as_one_call_from_python() {
     let small = r#", base="./model", iterations=2, out="run", options={"threads": 1}).wait()"#;
     let call = scripts[2].replace(").wait()", small);
     scene.write("train.py", &format!("from score import correct\nsums = {rows}\n{call}"));
+
     let python = std::env::var("RLHF_TOOLS_PYTHON").expect("it has cloudpickle; ./test sets it");
     let output = Command::new(python)
         .args(["-B", "train.py"])
@@ -222,6 +226,7 @@ fn verl_port_skips_long_prompts_and_passes_its_columns() {
         let row = json!({"data_source": source, "prompt": prompt, "reward_model": {"ground_truth": "2"}});
         scene.write(&format!("{source}.jsonl"), &format!("{row}\n").repeat(4));
     }
+
     let sizes = [("B: 1024", "B: 4"), ("minibatch: 256", "minibatch: 1"), ("..2048", "..8")];
     train_port(&scene, "Qwen/Qwen3-8B", &sizes, &["maths=short.jsonl,long.jsonl", "held=short.jsonl"]);
     assert_rewarded_without_failures(&scene, "run", "score");

@@ -35,7 +35,7 @@ fn metrics(scene: &Scene, run: &str) -> Vec<Value> {
 }
 
 /// Trains on both forms of a fixture, with a resume on the quantized one, and compares the metrics and the saved models.
-fn trains_alike(fixture: &str, options: &str, layout: &str) -> Scene {
+fn assert_trains_alike(fixture: &str, options: &str, layout: &str) -> Scene {
     let scene = Scene::new();
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(FIXTURES).join(fixture);
     for (form, iterations) in [("quantized", "1"), ("dequantized", "2")] {
@@ -46,16 +46,20 @@ fn trains_alike(fixture: &str, options: &str, layout: &str) -> Scene {
         for file in fs::read_dir(fixture.join(form)).expect("a fixture").flatten() {
             fs::copy(file.path(), scene.path(form).join(file.file_name())).expect("a small file");
         }
-        let (program, out) = (format!("{form}.rlhf"), format!("{form}-run"));
+        let program = format!("{form}.rlhf");
+        let out = format!("{form}-run");
         scene.train(&[&program, "--seed", "7", "--layout", layout, "--iterations", iterations, "--out", &out]);
     }
     scene.train(&["--resume", "quantized-run"]);
+
     assert_eq!(metrics(&scene, "quantized-run").len(), 2);
     assert_eq!(metrics(&scene, "quantized-run"), metrics(&scene, "dequantized-run"));
     for name in ["policy/model.safetensors", "samples.jsonl"] {
-        let [own, plain] = ["quantized", "dequantized"].map(|form| scene.bytes(&format!("{form}-run/{name}")));
-        assert!(own == plain, "{name} differs");
+        let [quantized, dequantized] =
+            ["quantized", "dequantized"].map(|form| scene.bytes(&format!("{form}-run/{name}")));
+        assert!(quantized == dequantized, "{name} differs");
     }
+
     let config =
         |run: &str| serde_json::from_str::<Value>(&scene.read(&format!("{run}/policy/config.json"))).expect("JSON");
     assert_eq!(config("quantized-run"), config("dequantized-run"));
@@ -64,34 +68,34 @@ fn trains_alike(fixture: &str, options: &str, layout: &str) -> Scene {
 
 #[test]
 fn deepseek_v3_in_fp8_trains_in_bf16_under_tp_and_zero_3() {
-    trains_alike("deepseek-v3", "dtype: bf16", "d2t2z3");
+    assert_trains_alike("deepseek-v3", "dtype: bf16", "d2t2z3");
 }
 
 #[test]
 fn slow_gpt_oss_in_mxfp4_trains_in_bf16_under_tp_and_zero_3() {
-    trains_alike("gpt-oss", "dtype: bf16", "d2t2z3");
+    assert_trains_alike("gpt-oss", "dtype: bf16", "d2t2z3");
 }
 
 #[test]
 fn gpt_oss_in_mxfp4_is_the_base_of_qlora() {
-    trains_alike("gpt-oss", "dtype: f32, lora: { rank: 2, bits: 4 }", "d1");
+    assert_trains_alike("gpt-oss", "dtype: f32, lora: { rank: 2, bits: 4 }", "d1");
 }
 
 #[test]
 fn quantized_vision_tower_is_saved_dequantized() {
-    trains_alike("gemma3-vision", "dtype: f32", "d1");
+    assert_trains_alike("gemma3-vision", "dtype: f32", "d1");
 }
 
 #[test]
 fn slow_adapter_on_an_fp8_base_is_trained_and_loaded_again() {
     for lora in ["rank: 2", "rank: 2, bits: 4"] {
-        let scene = trains_alike("mistral", &format!("dtype: f32, lora: {{ {lora} }}"), "d1");
-        let [own, plain] = ["quantized", "dequantized"].map(|form| {
+        let scene = assert_trains_alike("mistral", &format!("dtype: f32, lora: {{ {lora} }}"), "d1");
+        let [quantized, dequantized] = ["quantized", "dequantized"].map(|form| {
             scene.write("next.rlhf", &program(&format!("{form}-run/policy-adapter"), "dtype: f32"));
             let out = format!("{form}-next");
             scene.train(&["next.rlhf", "--seed", "7", "--out", &out]);
             metrics(&scene, &out)
         });
-        assert_eq!(own, plain, "{lora}");
+        assert_eq!(quantized, dequantized, "{lora}");
     }
 }

@@ -48,10 +48,12 @@ fn random_rewards_depend_on_the_seed_and_not_on_workers_ranks_or_resuming() {
     scene.write("p.rlhf", &[HEAD, RANDOM].concat());
     scene.write("draw.py", DRAW);
     scene.write("late.py", "import random\nOFFSET = random.random()\n");
+
     scene.train(&["p.rlhf", "--out", "whole"]);
     scene.train(&["p.rlhf", "--out", "other", "--seed", "1"]);
     scene.train(&["p.rlhf", "workers=4", "--ranks", "2", "--out", "parts", "--iterations", "1"]);
     scene.train(&["--resume", "parts"]);
+
     for name in ["game", "each", "awaited", "listed", "program"] {
         let [whole, other, parts] = ["whole", "other", "parts"].map(|run| curve(&scene, run, name));
         assert!(
@@ -116,9 +118,11 @@ fn queued_batches_are_redrawn_after_the_data_change() {
   log odd: sum(number(answer) % 2)
 }"#;
     scene.write("p.rlhf", &[HEAD, step].concat());
+
     let row = |n: usize| format!("{{\"question\": \"{n}\", \"answer\": \"{n}\"}}\n");
     scene.write("sums.jsonl", &String::from_iter((0..30).map(row)));
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
+
     scene.write("sums.jsonl", &String::from_iter((1..12).map(row)));
     scene.train(&["--resume", "run"]);
     assert_eq!(curve(&scene, "run", "odd"), [0.0; 5]);

@@ -4,8 +4,7 @@ use rlhf_test_support::Scene;
 use serde_json::Value;
 use tch::Tensor;
 
-/// Everything that one iteration hands to the next: moments, exact weights behind narrow ones, an average, late weights,
-/// states.
+/// A program with every kind of carried state: Adam's moments, f32 master weights, an EMA, stale weights and `state`s.
 const ALL: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 data held = jsonl("held.jsonl") { question: text, answer: text }
@@ -35,8 +34,8 @@ eval every 2 over held {
 }
 "#;
 
-/// The numbers of the iterations from one on, but for times.
-fn numbers(scene: &Scene, run: &str, from: u64) -> Vec<Value> {
+/// The lines of `metrics.jsonl` from iteration `from` on, without timings.
+fn metrics_from(scene: &Scene, run: &str, from: u64) -> Vec<Value> {
     let mut lines = scene.lines(&format!("{run}/metrics.jsonl"));
     lines.retain(|line| line["iteration"].as_u64() >= Some(from));
     for line in &mut lines {
@@ -46,7 +45,7 @@ fn numbers(scene: &Scene, run: &str, from: u64) -> Vec<Value> {
     lines
 }
 
-fn same_files(scene: &Scene, [a, b]: [&str; 2], names: &[&str]) {
+fn assert_same_files(scene: &Scene, [a, b]: [&str; 2], names: &[&str]) {
     for name in names {
         let [a, b] = [a, b].map(|run| scene.bytes(&format!("{run}/{name}")));
         assert!(a == b, "{name} differs");
@@ -54,25 +53,30 @@ fn same_files(scene: &Scene, [a, b]: [&str; 2], names: &[&str]) {
 }
 
 /// Runs all iterations at once, then another run in two parts, and compares.
-fn goes_on(program: &str, words: &[&str], models: &[&str]) {
+fn assert_resumes_exactly(program: &str, words: &[&str], models: &[&str]) {
     let scene = Scene::new();
     scene.write("all.rlhf", program);
     let run = |more: &[&str]| scene.train(&[&["all.rlhf", "--seed", "7"], words, more].concat());
     run(&["--out", "whole"]);
     assert!(!scene.path("whole/resume-state").exists(), "nothing is left to do");
-    let cut = run(&["--out", "cut", "--iterations", "2"]);
-    assert!(cut.out.contains("rlhf run --resume cut"), "{}", cut.out);
-    // What the run said and did counts, not what has become of its program.
+
+    let stopped = run(&["--out", "cut", "--iterations", "2"]);
+    assert!(stopped.out.contains("rlhf run --resume cut"), "{}", stopped.out);
+
+    // Resuming uses the stored program, so this edit has no effect.
     scene.write("all.rlhf", "step {}");
     let ran = scene.train(&["--resume", "cut"]);
     assert!(ran.out.contains("3 iterations in"), "{}", ran.out);
-    assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
+
+    assert_eq!(metrics_from(&scene, "whole", 0), metrics_from(&scene, "cut", 0));
     let weights: Vec<String> = models.iter().map(|m| format!("{m}/model.safetensors")).collect();
     let weights: Vec<&str> = weights.iter().map(String::as_str).collect();
-    same_files(&scene, ["whole", "cut"], &[&weights[..], &["samples.jsonl"]].concat());
+    assert_same_files(&scene, ["whole", "cut"], &[&weights[..], &["samples.jsonl"]].concat());
+
     let manifest: Value = serde_json::from_str(&scene.read("cut/manifest.json")).expect("JSON");
     assert_eq!(manifest["resumed"][0]["after_iteration"], 2);
     assert_eq!(manifest["outcome"]["completed"], true);
+
     let again = scene.rlhf(&["run", "--resume", "cut"]);
     assert_eq!(again.code, 2);
     assert!(again.err.contains("nothing left to resume"), "{}", again.err);
@@ -80,18 +84,18 @@ fn goes_on(program: &str, words: &[&str], models: &[&str]) {
 
 #[test]
 fn resume_matches_an_uninterrupted_run() {
-    goes_on(ALL, &[], &["policy", "critic", "anchor"]);
+    assert_resumes_exactly(ALL, &[], &["policy", "critic", "anchor"]);
 }
 
 #[test]
 fn resume_is_exact_under_zero_3() {
-    goes_on(ALL, &["--layout", "d2z3"], &["policy", "critic", "anchor"]);
+    assert_resumes_exactly(ALL, &["--layout", "d2z3"], &["policy", "critic", "anchor"]);
 }
 
 #[test]
 fn resume_restores_adapters_and_their_moments() {
     let adapted = ALL.replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2 }, ");
-    goes_on(&adapted, &[], &["policy", "critic", "anchor"]);
+    assert_resumes_exactly(&adapted, &[], &["policy", "critic", "anchor"]);
 }
 
 #[test]
@@ -100,7 +104,7 @@ fn resume_with_lora_keeps_a_reference_of_another_dtype() {
         .replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, ")
         .replace("frozen(policy)", "frozen(policy, dtype: bf16)")
         .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "");
-    goes_on(&adapted, &[], &["policy"]);
+    assert_resumes_exactly(&adapted, &[], &["policy"]);
 }
 
 #[test]
@@ -109,10 +113,10 @@ fn slow_resume_restores_sharded_qlora_and_8_bit_moments() {
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2, bits: 4 }, ")
         .replace("100)", "100, bits: 8)")
         .replace("1e-2)", "1e-2, bits: 8)");
-    goes_on(&small, &["--layout", "d2t2z1"], &["policy", "critic", "anchor"]);
+    assert_resumes_exactly(&small, &["--layout", "d2t2z1"], &["policy", "critic", "anchor"]);
 }
 
-/// Format 1 has them as a merged model, which is the checkpoint of the iteration before.
+/// Format 1 stores stale adapters as a merged model: the checkpoint of the previous iteration.
 #[test]
 fn resume_reads_stale_adapters_of_format_1() {
     let scene = Scene::new();
@@ -126,26 +130,29 @@ fn resume_reads_stale_adapters_of_format_1() {
     for (run, iterations) in [("before", "2"), ("cut", "3"), ("whole", "5")] {
         scene.train(&["all.rlhf", "--seed", "7", "--out", run, "--iterations", iterations]);
     }
+
     let state = |name: &str| format!("cut/resume-state/{name}");
     let shard = Tensor::read_safetensors(scene.path(&state("shard-00000.safetensors"))).expect("a shard");
     let adapters = [("numbers", "weights"), ("first", "first"), ("second", "second")].map(|(old, new)| {
-        let found = shard.iter().find(|(name, _)| name.starts_with(&format!("policy/{new}/")));
-        (old, found.expect("it was saved").1.view(-1))
+        let tensor = shard.iter().find(|(name, _)| name.starts_with(&format!("policy/{new}/")));
+        (old, tensor.expect("it was saved").1.view(-1))
     });
     std::fs::create_dir(scene.path(&state("policy"))).expect("a folder");
     Tensor::write_safetensors(&adapters, scene.path(&state("policy/adapters.safetensors"))).expect("a file");
     std::fs::rename(scene.path("before/policy"), scene.path(&state("policy/late"))).expect("a checkpoint");
-    let mut facts: Value = serde_json::from_str(&scene.read(&state("state.json"))).expect("JSON");
+
+    let mut metadata: Value = serde_json::from_str(&scene.read(&state("state.json"))).expect("JSON");
     std::fs::remove_file(scene.path(&state("index.json"))).expect("an index");
-    facts["format_version"] = 1.into();
-    facts["shards"] = serde_json::json!([]);
-    scene.write(&state("state.json"), &facts.to_string());
+    metadata["format_version"] = 1.into();
+    metadata["shards"] = serde_json::json!([]);
+    scene.write(&state("state.json"), &metadata.to_string());
+
     scene.train(&["--resume", "cut"]);
-    let [whole, cut] = ["whole", "cut"].map(|run| scene.metrics(run, "step"));
-    assert_eq!(cut.len(), 5);
-    for (whole, cut) in whole.iter().zip(&cut) {
-        let [whole, cut] = [whole, cut].map(|step| step["metrics"]["away"].as_f64().expect("a number"));
-        assert!((whole - cut).abs() < 1e-5, "{whole} {cut}");
+    let [whole, resumed] = ["whole", "cut"].map(|run| scene.metrics(run, "step"));
+    assert_eq!(resumed.len(), 5);
+    for (whole, resumed) in whole.iter().zip(&resumed) {
+        let [whole, resumed] = [whole, resumed].map(|step| step["metrics"]["away"].as_f64().expect("a number"));
+        assert!((whole - resumed).abs() < 1e-5, "{whole} {resumed}");
     }
 }
 
@@ -160,11 +167,11 @@ fn slow_resume_restores_models_trained_on_other_ranks() {
   best on gpus(1, 2)
 }
 ";
-    goes_on(&format!("{ALL}{apart}"), &[], &["policy", "critic", "anchor"]);
+    assert_resumes_exactly(&format!("{ALL}{apart}"), &[], &["policy", "critic", "anchor"]);
     let adapted = ALL
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2 }, ")
         .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "");
-    goes_on(&format!("{adapted}{apart}"), &[], &["policy", "critic"]);
+    assert_resumes_exactly(&format!("{adapted}{apart}"), &[], &["policy", "critic"]);
 }
 
 #[test]
@@ -174,11 +181,13 @@ fn resume_accepts_another_plan() {
     scene.train(&["all.rlhf", "--out", "whole"]);
     scene.train(&["all.rlhf", "--out", "cut", "--iterations", "3", "--layout", "t2"]);
     scene.train(&["--resume", "cut", "--layout", "p2"]);
-    let (whole, cut) = (numbers(&scene, "whole", 4), numbers(&scene, "cut", 4));
-    assert_eq!(whole.len(), cut.len());
-    for (whole, cut) in whole.iter().zip(&cut) {
+
+    let whole = metrics_from(&scene, "whole", 4);
+    let resumed = metrics_from(&scene, "cut", 4);
+    assert_eq!(whole.len(), resumed.len());
+    for (whole, resumed) in whole.iter().zip(&resumed) {
         for name in ["away", "value", "scale"] {
-            let [a, b] = [whole, cut].map(|line| line["metrics"][name].as_f64());
+            let [a, b] = [whole, resumed].map(|line| line["metrics"][name].as_f64());
             let (Some(a), Some(b)) = (a, b) else {
                 continue;
             };
@@ -214,6 +223,7 @@ fn resume_is_exact_after_an_interrupt() {
     scene.write("all.rlhf", &format!("{GATE}{}", program.replace("iterations: 5", "iterations: 40")));
     write_gate(&scene, 40);
     scene.train(&["all.rlhf", "--out", "whole"]);
+
     scene.write("hold", "");
     let mut run = scene.start(&["run", "all.rlhf", "--json", "--out", "cut", "--threads", "1"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
@@ -221,10 +231,11 @@ fn resume_is_exact_after_an_interrupt() {
     assert_eq!(busy.code, 2, "{}", busy.err);
     run.interrupt();
     assert_eq!(run.end().code, 130);
+
     release_gate(&scene);
     scene.train(&["--resume", "cut"]);
-    assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
-    same_files(&scene, ["whole", "cut"], &["policy/model.safetensors"]);
+    assert_eq!(metrics_from(&scene, "whole", 0), metrics_from(&scene, "cut", 0));
+    assert_same_files(&scene, ["whole", "cut"], &["policy/model.safetensors"]);
 }
 
 /// Many updates at the end of each iteration, and an evaluation that can wait.
@@ -254,7 +265,7 @@ fn resume_repeats_an_interrupted_update_or_evaluation() {
     let twice = "odd(if odd(best.text) > 0 then best.text else question)";
     scene.write("long.rlhf", &format!("{GATE}{}", LONG.replace("odd(best.text)", twice)));
     write_gate(&scene, 4);
-    // Says when it is asked, and waits while there is a reason to.
+    // This reward sleeps once if the file `wait` exists.
     let script = "import os, time
 def odd(t):
     if os.path.exists('wait'):
@@ -264,6 +275,7 @@ def odd(t):
 ";
     scene.write("odd.py", script);
     scene.train(&["long.rlhf", "--out", "whole"]);
+
     // The pauses only aim the interrupts. Wherever one lands, the run must resume to the same numbers.
     let interrupted = |out: &str, after: &str| {
         scene.write("hold", "");
@@ -272,6 +284,7 @@ def odd(t):
         run.wait_for(|line| line.contains(after) && line.contains("\"iteration\":1"));
         run
     };
+
     // Most of an iteration's time is for its updates.
     let run = interrupted("trained", "\"event\":\"eval\"");
     std::thread::sleep(std::time::Duration::from_millis(100));
@@ -279,6 +292,7 @@ def odd(t):
     assert_eq!(run.end().code, 130);
     release_gate(&scene);
     scene.train(&["--resume", "trained"]);
+
     let mut run = interrupted("evaluated", "\"event\":\"eval\"");
     run.wait_for(|line| line.contains("\"iteration\":2") && line.contains("\"eval\""));
     scene.write("wait", "");
@@ -287,9 +301,10 @@ def odd(t):
     assert_eq!(run.end().code, 130);
     release_gate(&scene);
     scene.train(&["--resume", "evaluated"]);
+
     for run in ["trained", "evaluated"] {
-        assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, run, 0));
-        same_files(&scene, ["whole", run], &["policy/model.safetensors"]);
+        assert_eq!(metrics_from(&scene, "whole", 0), metrics_from(&scene, run, 0));
+        assert_same_files(&scene, ["whole", run], &["policy/model.safetensors"]);
     }
 }
 
@@ -316,16 +331,18 @@ def right(t):
 ";
     scene.write("right.py", script);
     scene.train(&["all.rlhf", "--out", "whole"]);
+
     // Four responses an iteration: in the fourth, after the evaluation of the second has saved.
     scene.write("left", "14");
     let killed = scene.rlhf(&["run", "all.rlhf", "--out", "cut"]);
     assert_eq!(killed.code, 1, "{}", killed.out);
-    assert_eq!(numbers(&scene, "cut", 3).len(), 1, "the third iteration is undone");
+    assert_eq!(metrics_from(&scene, "cut", 3).len(), 1, "the third iteration is undone");
+
     let ran = scene.train(&["--resume", "cut"]);
     assert!(ran.out.contains("3 iterations in"), "{}", ran.out);
-    assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
+    assert_eq!(metrics_from(&scene, "whole", 0), metrics_from(&scene, "cut", 0));
     let files = ["policy/model.safetensors", "anchor/model.safetensors", "samples.jsonl"];
-    same_files(&scene, ["whole", "cut"], &files);
+    assert_same_files(&scene, ["whole", "cut"], &files);
 }
 
 #[test]
@@ -333,15 +350,16 @@ fn resume_warns_of_changed_data() {
     let scene = Scene::new();
     scene.write("all.rlhf", ALL);
     scene.train(&["all.rlhf", "--out", "cut", "--iterations", "1"]);
-    let same = scene.train(&["--resume", "cut", "--iterations", "2"]);
-    assert!(!same.err.contains("has changed"), "{}", same.err);
+    let unchanged = scene.train(&["--resume", "cut", "--iterations", "2"]);
+    assert!(!unchanged.err.contains("has changed"), "{}", unchanged.err);
+
     let rows = scene.read("held.jsonl");
-    let turned: Vec<&str> = rows.lines().rev().collect();
-    scene.write("held.jsonl", &turned.join("\n"));
-    let other = scene.train(&["--resume", "cut", "--iterations", "3"]);
-    let said = "`held.jsonl` has changed since the run read it";
-    assert!(other.err.contains(said), "{}", other.err);
-    assert!(!other.err.contains("`sums.jsonl`"), "{}", other.err);
+    let reversed: Vec<&str> = rows.lines().rev().collect();
+    scene.write("held.jsonl", &reversed.join("\n"));
+    let changed = scene.train(&["--resume", "cut", "--iterations", "3"]);
+    let message = "`held.jsonl` has changed since the run read it";
+    assert!(changed.err.contains(message), "{}", changed.err);
+    assert!(!changed.err.contains("`sums.jsonl`"), "{}", changed.err);
 }
 
 #[test]
@@ -381,32 +399,34 @@ def odd(t):
 ";
     scene.write("odd.py", script);
     scene.train(&["fails.rlhf", "--out", "whole"]);
+
     scene.write("left", "16");
     let failed = scene.rlhf(&["run", "fails.rlhf", "--out", "cut", "--threads", "1"]);
     assert_eq!(failed.code, 1, "{}", failed.err);
     assert!(failed.err.contains("service is down"), "{}", failed.err);
+
     std::fs::remove_file(scene.path("left")).expect("the reward has counted");
     scene.train(&["--resume", "cut"]);
-    assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
-    same_files(&scene, ["whole", "cut"], &["policy/model.safetensors"]);
+    assert_eq!(metrics_from(&scene, "whole", 0), metrics_from(&scene, "cut", 0));
+    assert_same_files(&scene, ["whole", "cut"], &["policy/model.safetensors"]);
 }
 
-/// Version 0.1.0 wrote the sample after two of four iterations, and had these losses when it ran without a break.
 #[test]
 fn resume_restores_the_data_position_of_format_2() {
-    let steps = resumed("run-format-2", &[]);
+    let steps = resume_stored("run-format-2", &[]);
     let sums: Vec<_> =
         steps.iter().map(|step| ["n", "seen"].map(|key| step["metrics"][key].as_f64().expect("a number"))).collect();
     assert_eq!(sums, [[15.0, 0.0], [28.0, 2.0], [27.0, 4.0]]);
 }
 
-/// The iterations of a stored run that went on to its end.
-fn resumed(name: &str, words: &[&str]) -> Vec<Value> {
+/// Resumes a run of `tests/stored` to its end, and returns its steps.
+fn resume_stored(name: &str, words: &[&str]) -> Vec<Value> {
     let scene = Scene::new();
     let stored = &format!("{}/stored/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut copy = std::process::Command::new("cp");
     copy.args(["-R", stored]).arg(scene.path("run"));
     assert!(copy.status().expect("cp starts").success());
+
     let job = "run/resume-state/job.json";
     let folder = scene.path(".").display().to_string();
     scene.write(job, &scene.read(job).replace("FOLDER", &folder));
@@ -414,9 +434,10 @@ fn resumed(name: &str, words: &[&str]) -> Vec<Value> {
     scene.metrics("run", "step")
 }
 
+/// Version 0.1.0 wrote the sample after two of four iterations, and had these losses when it ran without a break.
 #[test]
 fn resume_reads_format_1() {
-    let steps = resumed("run-format-1", &[]);
+    let steps = resume_stored("run-format-1", &[]);
     assert_eq!(steps.len(), 4);
     for (step, expected) in steps[2..].iter().zip([1.482_449_8, 0.660_676_06]) {
         let loss = step["metrics"]["policy.loss"].as_f64().expect("a loss");
@@ -428,24 +449,25 @@ fn resume_reads_format_1() {
 /// of `d2t2z1`, with the rollout of the third iteration, whose loss is not finite.
 #[test]
 fn resume_reshards_full_weights_of_formats_2_and_3() {
-    ends_like_an_unbroken_run(&["run-format-3", "run-format-2-full"]);
+    assert_stored_runs_resume(&["run-format-3", "run-format-2-full"]);
 }
 
 /// Both samples are of `d2` after two iterations.
 #[test]
 fn resume_reads_open_responses_and_pools_of_formats_4_and_5() {
-    ends_like_an_unbroken_run(&["run-format-4", "run-format-5"]);
+    assert_stored_runs_resume(&["run-format-4", "run-format-5"]);
 }
 
-/// Resumes stored runs of the first one's program.
-fn ends_like_an_unbroken_run(names: &[&str]) {
+/// Resumes stored runs of one program, and compares them with an uninterrupted run.
+fn assert_stored_runs_resume(names: &[&str]) {
     let scene = Scene::new();
     let program = format!("{}/stored/{}/program.rlhf", env!("CARGO_MANIFEST_DIR"), names[0]);
     std::fs::copy(program, scene.path("p.rlhf")).expect("a program");
     scene.train(&["p.rlhf", "--out", "whole", "--skip-non-finite", "1"]);
     let whole = scene.metrics("whole", "step");
+
     for name in names {
-        let steps = resumed(name, &["--skip-non-finite", "1", "--layout", "d2z3"]);
+        let steps = resume_stored(name, &["--skip-non-finite", "1", "--layout", "d2z3"]);
         assert_eq!(steps.len(), 5);
         for (ours, theirs) in steps.iter().zip(&whole) {
             let [ours, theirs] = [ours, theirs].map(|step| step["metrics"]["sure"].as_f64().expect("a number"));

@@ -6,7 +6,7 @@ use std::{path::Path, time::Duration};
 use rlhf_test_support::Scene;
 use serde_json::{Value, json};
 
-/// As TRL calls it: counts tokens, and 100 for each iteration that is done.
+/// A reward with TRL's signature: the number of tokens, plus 100 per completed iteration.
 const LATE: &str = "
 def late(completions, completion_ids, prompts, trainer_state, log_metric, log_extra, **kwargs):
     assert trainer_state.max_steps == 4
@@ -47,24 +47,26 @@ fn numbers(scene: &Scene, run: &str) -> Vec<Value> {
 fn reward_receives_tokens_prompts_and_the_iteration() {
     let scene = scene();
     scene.train(&["late.rlhf", "--out", "run"]);
+
     for (kind, score) in [("step", "s"), ("eval", "late")] {
         for line in scene.metrics("run", kind) {
             let iteration = line["iteration"].as_f64().expect("a number");
             let metric = |name: &str| line["metrics"][name].as_f64().expect(name);
             // An iteration is done when its evaluation runs.
-            let done = if kind == "step" { iteration - 1.0 } else { iteration };
-            assert_eq!(metric("late/done"), done, "{line}");
-            assert_eq!(metric(score), metric("length") + 100.0 * done, "{line}");
+            let completed = if kind == "step" { iteration - 1.0 } else { iteration };
+            assert_eq!(metric("late/done"), completed, "{line}");
+            assert_eq!(metric(score), metric("length") + 100.0 * completed, "{line}");
         }
     }
+
     let samples = scene.lines("run/samples.jsonl");
     assert_eq!(samples.len(), 16);
     for sample in samples {
-        let said = &sample["extra"]["late"];
-        assert_eq!(said["prompt"], sample["prompt"], "{sample}");
-        let done = sample["iteration"].as_f64().expect("a number") - 1.0;
-        let tokens = said["tokens"].as_f64().expect("a number");
-        assert_eq!(sample["reward"].as_f64(), Some(tokens + 100.0 * done), "{sample}");
+        let extra = &sample["extra"]["late"];
+        assert_eq!(extra["prompt"], sample["prompt"], "{sample}");
+        let completed = sample["iteration"].as_f64().expect("a number") - 1.0;
+        let tokens = extra["tokens"].as_f64().expect("a number");
+        assert_eq!(sample["reward"].as_f64(), Some(tokens + 100.0 * completed), "{sample}");
     }
 }
 
@@ -74,12 +76,14 @@ fn reward_context_is_the_same_after_resuming_and_on_another_rank() {
     scene.train(&["late.rlhf", "--out", "whole", "--seed", "3"]);
     scene.train(&["late.rlhf", "--out", "cut", "--seed", "3", "--iterations", "2"]);
     scene.train(&["--resume", "cut"]);
+
     let steps = |run: &str| {
-        let mut all = numbers(&scene, run);
-        all.retain(|line| line[0] == "step");
-        all
+        let mut lines = numbers(&scene, run);
+        lines.retain(|line| line[0] == "step");
+        lines
     };
     assert_eq!(steps("whole"), steps("cut"));
+
     let plan = "place mine on cluster(nodes: 1, gpus: 2) {\n  \
                 roll on gpus(0, 1) { dp: 1 }\n  s on gpus(1, 2) { dp: 1 }\n  \
                 train policy on gpus(0, 1) { dp: 1 }\n}\n";
@@ -89,20 +93,20 @@ fn reward_context_is_the_same_after_resuming_and_on_another_rank() {
     assert_eq!(scene.read("whole/samples.jsonl"), scene.read("two/samples.jsonl"));
 }
 
-/// Processes with the scene's path among their words.
+/// The command lines of the processes that mention the scene's path.
 #[cfg(target_os = "linux")]
-fn left(scene: &Scene) -> Vec<String> {
+fn surviving_processes(scene: &Scene) -> Vec<String> {
     let mark = scene.path("").to_string_lossy().into_owned();
-    let words = |path: &Path| {
+    let read_command_line = |path: &Path| {
         let words = std::fs::read(path.join("cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&words).replace('\0', " ")
     };
     let entries = std::fs::read_dir("/proc").expect("processes").flatten();
-    let all = entries.map(|entry| words(&entry.path()));
-    all.filter(|words| words.contains(&mark)).collect()
+    let command_lines = entries.map(|entry| read_command_line(&entry.path()));
+    command_lines.filter(|words| words.contains(&mark)).collect()
 }
 
-/// Runs a program without an end, in a session of its own.
+/// A reward that starts an endless subprocess in a new session.
 #[cfg(target_os = "linux")]
 const ENDLESS: &str = "
 import os, subprocess, sys
@@ -128,11 +132,11 @@ fn reward_processes_end_after_a_check_or_a_killed_run() {
         if scene.exists("begun") { Ok(()) } else { Err(ran) }
     })
     .expect("check calls it");
-    assert_eq!(left(&scene), [""; 0]);
+    assert_eq!(surviving_processes(&scene), [""; 0]);
 
     std::fs::remove_file(scene.path("begun")).expect("it is there");
     scene.write("late.py", ENDLESS);
-    // The rank ends in good order, behind the call that it is in.
+    // The rank shuts down cleanly once its current call has timed out.
     scene.write("late.rlhf", &PROGRAM.replace("timeout: 60", "timeout: 5"));
     let mut run = scene
         .command(&["run", "late.rlhf", "--out", "run", "--threads", "1"])
@@ -140,6 +144,7 @@ fn reward_processes_end_after_a_check_or_a_killed_run() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .expect("rlhf starts");
+
     let pause = || std::thread::sleep(Duration::from_millis(20));
     while !scene.exists("begun") {
         assert_eq!(run.try_wait().expect("it is a child"), None, "the run has not called it");
@@ -147,14 +152,15 @@ fn reward_processes_end_after_a_check_or_a_killed_run() {
     }
     run.kill().expect("it runs");
     run.wait().expect("it has ended");
+
     // The reward's program never ends by itself, so this test hangs if it is left.
-    while !left(&scene).is_empty() {
+    while !surviving_processes(&scene).is_empty() {
         pause();
     }
 }
 
-/// As verl calls it. The row's own values must arrive, and the prompt must be what an f-string makes of them.
-const OF_ROW: &str = r#"
+/// A reward with verl's signature. It checks the row's values, and the prompt against a Python f-string.
+const ROW_REWARD: &str = r#"
 def score(data_source, solution_str, ground_truth, extra_info):
     assert data_source == f"set {extra_info['index']}" and ground_truth == {"target": 10 * extra_info["index"]}
     assert extra_info["task"] == f"Make {ground_truth['target']}\nof {[1, extra_info['index']]}: 1+{extra_info['index']}, {extra_info['index'] / 3:.2f}"
@@ -162,7 +168,7 @@ def score(data_source, solution_str, ground_truth, extra_info):
     return extra_info["index"]
 "#;
 
-const OF_ROW_PROGRAM: &str = r#"
+const ROW_PROGRAM: &str = r#"
 data puzzles = json("puzzles.json") { i: int from "extra_info.index", nums: int[], truth: json from "reward_model.ground_truth" }
 reward score(response: text, ground_truth: json, task: text, stop: text) -> float = python("row.py:score", timeout: 60)
 model policy = causal("./model", dtype: f32)
@@ -184,14 +190,16 @@ fn reward_receives_its_row_and_resume_reports_an_edited_script() {
         json!({ "data_source": format!("set {i}"), "nums": [1, i], "reward_model": truth, "extra_info": { "index": i } })
     };
     scene.write("puzzles.json", &Value::from_iter((0..4).map(row)).to_string());
-    scene.write("row.py", OF_ROW);
-    scene.write("row.rlhf", OF_ROW_PROGRAM);
+    scene.write("row.py", ROW_REWARD);
+    scene.write("row.rlhf", ROW_PROGRAM);
+
     let first = scene.rlhf(&["run", "row.rlhf", "--threads", "1", "--out", "run", "--iterations", "1"]);
     assert_eq!(first.code, 0, "{}", first.err);
     let metrics = &scene.metrics("run", "step")[0]["metrics"];
     assert_eq!((&metrics["right"], &metrics["odd"]), (&json!(1.0), &json!(2.0)));
     assert!(metrics["stopped"].as_f64().unwrap() > 0.2, "{metrics}");
-    scene.write("row.py", &format!("{OF_ROW}# edited\n"));
+
+    scene.write("row.py", &format!("{ROW_REWARD}# edited\n"));
     let resumed = scene.rlhf(&["run", "--resume", "run"]);
     assert!(resumed.err.contains(".py` has changed"), "{}", resumed.err);
 }

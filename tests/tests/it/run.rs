@@ -66,7 +66,7 @@ fn series(scene: &Scene, run: &str, metric: &str) -> Vec<f64> {
 }
 
 /// The numbers of `metrics.jsonl` that do not depend on the clock.
-fn timeless(scene: &Scene, run: &str) -> Vec<Value> {
+fn metrics_without_timings(scene: &Scene, run: &str) -> Vec<Value> {
     let mut lines = scene.lines(&format!("{run}/metrics.jsonl"));
     for line in &mut lines {
         let line = line.as_object_mut().expect("a line is an object");
@@ -97,8 +97,8 @@ fn run_writes_metrics_samples_curves_a_manifest_and_a_checkpoint() {
     }
     assert_eq!(series(&scene, "run", "policy.lr"), [0.005, 0.01, 0.01]);
     let evals = scene.metrics("run", "eval");
-    let at: Vec<&Value> = evals.iter().map(|line| &line["iteration"]).collect();
-    assert_eq!(at, [0, 2, 3]);
+    let iterations: Vec<&Value> = evals.iter().map(|line| &line["iteration"]).collect();
+    assert_eq!(iterations, [0, 2, 3]);
     for eval in &evals {
         assert!((0.0..=1.0).contains(&number(eval, "accuracy")), "{eval}");
     }
@@ -133,7 +133,8 @@ fn run_writes_metrics_samples_curves_a_manifest_and_a_checkpoint() {
     for file in ["config.json", "tokenizer.json", "tokenizer_config.json"] {
         assert!(scene.path("run/policy").join(file).is_file(), "{file}");
     }
-    let (before, after) = (scene.bytes("model/model.safetensors"), scene.bytes("run/policy/model.safetensors"));
+    let before = scene.bytes("model/model.safetensors");
+    let after = scene.bytes("run/policy/model.safetensors");
     assert_ne!(before, after);
     assert!(!scene.path("run/anchor").exists(), "only what is trained is saved");
 }
@@ -156,7 +157,8 @@ fn seed_determines_samples_metrics_and_weights() {
     for (run, seed) in [("a", "5"), ("b", "5"), ("c", "6")] {
         scene.train(&["grpo.rlhf", "--seed", seed, "--out", run]);
     }
-    assert_eq!(timeless(&scene, "a"), timeless(&scene, "b"));
+
+    assert_eq!(metrics_without_timings(&scene, "a"), metrics_without_timings(&scene, "b"));
     assert_eq!(scene.read("a/samples.jsonl"), scene.read("b/samples.jsonl"));
     let weights = |run: &str| scene.bytes(&format!("{run}/policy/model.safetensors"));
     assert_eq!(weights("a"), weights("b"));
@@ -176,10 +178,11 @@ fn thread_count_does_not_change_the_samples() {
 fn minibatches_and_epochs_make_several_updates_per_iteration() {
     let scene = grpo();
     let whole = "train policy {";
-    let cut = "train policy, minibatch: 2, epochs: 2, shuffle: true {";
-    scene.write("cut.rlhf", &GRPO.replace(whole, cut));
+    let split = "train policy, minibatch: 2, epochs: 2, shuffle: true {";
+    scene.write("cut.rlhf", &GRPO.replace(whole, split));
     scene.train(&["cut.rlhf", "batch=4", "--iterations", "2", "--out", "cut"]);
     scene.train(&["grpo.rlhf", "batch=4", "--iterations", "2", "--out", "whole"]);
+
     assert_eq!(series(&scene, "cut", "policy.loss").len(), 2);
     // The first rollout is the same; four updates move the policy further than one.
     assert_eq!(series(&scene, "cut", "reward")[0], series(&scene, "whole", "reward")[0]);
@@ -191,12 +194,14 @@ fn iterations_flag_stops_early_with_the_same_schedule() {
     let scene = grpo();
     scene.train(&["grpo.rlhf", "--out", "long"]);
     scene.train(&["grpo.rlhf", "--iterations", "1", "--out", "short"]);
+
     let steps = scene.metrics("short", "step");
     assert_eq!(steps.len(), 1);
     assert_eq!(steps[0]["metrics"], scene.metrics("long", "step")[0]["metrics"]);
+
     let evals = scene.metrics("short", "eval");
-    let at: Vec<&Value> = evals.iter().map(|line| &line["iteration"]).collect();
-    assert_eq!(at, [0, 1]);
+    let iterations: Vec<&Value> = evals.iter().map(|line| &line["iteration"]).collect();
+    assert_eq!(iterations, [0, 1]);
     assert!(scene.path("short/policy/model.safetensors").is_file());
 }
 
@@ -213,14 +218,15 @@ fn python_reward_scores_every_response() {
         .replace("if matches(roll.text, \"[a-z]\") then 1 else 0", "points(roll.text, answer)");
     scene.write("python.rlhf", &text);
     scene.train(&["python.rlhf", "--out", "run"]);
+
     let answers: Vec<f64> =
         scene.lines("sums.jsonl").iter().filter_map(|row| row["answer"].as_str()?.parse().ok()).collect();
     for sample in scene.lines("run/samples.jsonl") {
         let length = sample["response"].as_str().expect("text").chars().count();
         let row = sample["row"].as_u64().expect("a row") as usize;
-        let wanted = length as f64 + answers[row] / 100.0;
-        let found = sample["reward"].as_f64().expect("a reward");
-        assert!((found - wanted).abs() < 1e-9, "{sample}: {wanted}");
+        let expected = length as f64 + answers[row] / 100.0;
+        let actual = sample["reward"].as_f64().expect("a reward");
+        assert!((actual - expected).abs() < 1e-9, "{sample}: {expected}");
     }
     assert!(scene.read("run/rewards.log").contains("scored"));
 }
@@ -235,7 +241,7 @@ fn fixed_batch() -> Scene {
     scene
 }
 
-fn falls(losses: &[f64]) {
+fn assert_decreasing(losses: &[f64]) {
     assert_eq!(losses.len(), 8);
     for (i, pair) in losses.windows(2).enumerate() {
         assert!(pair[1] < pair[0], "after iteration {}: {losses:?}", i + 1);
@@ -256,7 +262,8 @@ step over pairs[B: 4], iterations: 8 {
 "#;
     scene.write("sft.rlhf", program);
     scene.train(&["sft.rlhf", "--out", "run"]);
-    falls(&series(&scene, "run", "policy.loss"));
+
+    assert_decreasing(&series(&scene, "run", "policy.loss"));
     // "yes n" is five bytes and the end of the sequence.
     assert_eq!(series(&scene, "run", "length"), [6.0; 8]);
 }
@@ -283,8 +290,9 @@ step over pairs[B: 4], iterations: 8 {
 "#;
     scene.write("dpo.rlhf", program);
     scene.train(&["dpo.rlhf", "--out", "run"]);
+
     let losses = series(&scene, "run", "policy.loss");
-    falls(&losses);
+    assert_decreasing(&losses);
     // Before the first update the margin is 0, and the loss -log(1/2).
     assert!((losses[0] - std::f64::consts::LN_2).abs() < 1e-6, "{losses:?}");
     assert!(series(&scene, "run", "margin")[7] > 0.0);
@@ -297,6 +305,7 @@ fn tied_heads_train_and_are_saved_tied() {
     tied.config["tie_word_embeddings"] = true.into();
     tied.tensors.remove("lm_head.weight");
     tied.write(&scene.path("tied"));
+
     scene.train(&["grpo.rlhf", "base=tied", "--iterations", "1", "--out", "run"]);
     let config: Value = serde_json::from_str(&scene.read("run/policy/config.json")).expect("JSON");
     assert_eq!(config["tie_word_embeddings"], true);
@@ -310,12 +319,14 @@ fn interrupt_saves_a_checkpoint_and_stops() {
     let mut run = scene.start(&["run", "long.rlhf", "--threads", "1", "--json", "--out", "run"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     run.interrupt();
+
     let ran = run.end();
     assert_eq!(ran.code, 130, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("saving and stopping"), "{}", ran.err);
     assert!(ran.err.contains("stopped early"), "{}", ran.err);
     assert!(scene.path("run/policy/model.safetensors").is_file());
     assert!(scene.path("run/curves.svg").is_file());
+
     let manifest: Value = serde_json::from_str(&scene.read("run/manifest.json")).expect("JSON");
     assert_eq!(manifest["outcome"]["stopped"], true);
     assert_eq!(manifest["outcome"]["completed"], false);
@@ -324,27 +335,28 @@ fn interrupt_saves_a_checkpoint_and_stops() {
     assert_eq!(manifest["outcome"]["iteration"], steps);
 }
 
-/// The ranks end in the iteration's midst: what follows the second reward is never begun.
 #[test]
 fn processes_with_different_seeds_refuse_to_train() {
     let scene = grpo();
-    let meet = rlhf_comm::gloo::meeting_point();
+    let address = rlhf_comm::gloo::meeting_point();
     let start = |task: &str, seed: &str| {
         let words = ["run", "grpo.rlhf", "--threads", "1", "--out", "run", "--seed", seed];
         let mut command = scene.command(&words);
         command.env("RLHF_TASK", task).env("RLHF_TASKS", "2");
         command.stdout(Stdio::null());
-        command.env("RLHF_MEET", &meet).stderr(Stdio::piped());
+        command.env("RLHF_MEET", &address).stderr(Stdio::piped());
         command.spawn().expect("rlhf starts")
     };
+
     for process in [start("0", "1"), start("1", "2")] {
-        let ended = process.wait_with_output().expect("it ends");
-        let said = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(ended.status.code(), Some(1), "{said}");
-        assert!(said.contains("do not have the same --seed"), "{said}");
+        let output = process.wait_with_output().expect("it ends");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("do not have the same --seed"), "{stderr}");
     }
 }
 
+/// The ranks stop within the iteration: nothing after the second reward starts.
 #[test]
 fn interrupt_stops_all_ranks_during_a_call() {
     let scene = grpo();
@@ -359,6 +371,7 @@ fn interrupt_stops_all_ranks_during_a_call() {
     let plan = "place apart on cluster(gpus: 3) {\n  roll on gpus(0, 2)\n  ref on gpus(2, 3)\n  \
                 train policy on gpus(0, 3)\n}\n";
     scene.write("apart.rlhf", &(text + plan));
+
     let mut run = scene.start(&["run", "apart.rlhf", "--threads", "1", "--json", "--out", "run"]);
     // Evaluations come before the first step: the ranks are at work.
     run.wait_for(|line| line.contains("\"event\":\"eval\""));
@@ -366,6 +379,7 @@ fn interrupt_stops_all_ranks_during_a_call() {
         std::thread::yield_now();
     }
     run.interrupt();
+
     let ran = run.end();
     assert_eq!(ran.code, 130, "{}{}", ran.out, ran.err);
     assert!(!scene.path("run/policy").exists(), "nothing was learnt");
@@ -380,11 +394,13 @@ fn failed_save_keeps_the_earlier_checkpoint() {
     scene.write("long.rlhf", &text.replace("eval every 2", "eval every 1"));
     let mut run = scene.start(&["run", "long.rlhf", "--threads", "1", "--json", "--out", "run"]);
     run.wait_for(|line| line.contains("\"event\":\"saved\""));
+
     // Every later save fails where it reads this.
     scene.write("broken.json", "[");
     std::fs::rename(scene.path("broken.json"), scene.path("model/config.json")).expect("it is replaced");
     run.wait_for(|line| line.contains("cannot save"));
     run.interrupt();
+
     let ran = run.end();
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("cannot save `run/policy`"), "{}", ran.err);
@@ -419,6 +435,7 @@ step over sums[B: 2], iterations: 30 {
     scene.write("counting.rlhf", COUNTING);
     let ran = scene.train(&["counting.rlhf", "--out", "run"]);
     assert_eq!(scene.rlhf(&["report", "run"]).code, 0);
+
     let files = ["run/report.html", "run/curves.svg", "run/policy/README.md"];
     for text in files.map(|file| scene.read(file)).iter().chain([&ran.out]) {
         // The means of 1..=5 and of 21..=30.
@@ -447,6 +464,7 @@ step over sums[B: 2], iterations: 2 {{
     scene.write("apart.rlhf", &program(apart));
     scene.train(&["one.rlhf", "--out", "one"]);
     scene.train(&["apart.rlhf", "--out", "apart"]);
+
     let numbers = |run: &str, pointer: &str| -> Vec<f64> {
         let steps = scene.metrics(run, "step");
         steps.iter().filter_map(|step| step.pointer(pointer)?.as_f64()).collect()
@@ -457,7 +475,7 @@ step over sums[B: 2], iterations: 2 {{
     assert_eq!(numbers("apart", "/answer_tokens"), expected);
 }
 
-/// Rank 0 takes its time over the first model while the other rank still has 19 MB of the second.
+/// Rank 0 is delayed in saving the first model, while the other rank still holds 19 MB of the second.
 #[test]
 fn slow_ranks_exit_only_after_every_model_is_saved() {
     const TWO: &str = r#"
@@ -480,10 +498,11 @@ step over sums[B: 2], iterations: 100000 {
     let mut run = scene.start(&[&words[..], &["--json", "--out", "run"]].concat());
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
 
-    // Only saving reads the configuration again, and gets no text before there is one in the pipe.
-    let (config, pipe) = (scene.path("first/config.json"), scene.path("pipe"));
-    let made = Command::new("mkfifo").arg(&pipe).status();
-    assert!(made.expect("mkfifo is part of every system").success());
+    // Only a save reads the configuration again, so a pipe in its place blocks the save.
+    let config = scene.path("first/config.json");
+    let pipe = scene.path("pipe");
+    let status = Command::new("mkfifo").arg(&pipe).status();
+    assert!(status.expect("mkfifo is part of every system").success());
     std::fs::rename(&pipe, &config).expect("the pipe takes its place");
     run.interrupt();
     let mut pipe = File::create(&config).expect("rank 0 reads");

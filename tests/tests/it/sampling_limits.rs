@@ -40,14 +40,16 @@ fn decode_limit_applies_when_sampling_shares_weights_with_training() {
     scene.write("game.py", GAME);
     scene.write("grpo.rlhf", &program);
     assert_eq!(scene.rlhf(&["check", "grpo.rlhf"]).code, 0);
+
     scene.write("game.py.log", "");
     scene.train(&["grpo.rlhf", "--layout", "g3", "--out", "run"]);
+
     let log = scene.read("game.py.log");
-    let open = log.chars().scan(0, |open, sign| {
-        *open += if sign == '+' { 1 } else { -1 };
-        Some(*open)
+    let active = log.chars().scan(0, |active, sign| {
+        *active += if sign == '+' { 1 } else { -1 };
+        Some(*active)
     });
-    assert!(log.len() >= 64 && open.max() <= Some(3), "{log}");
+    assert!(log.len() >= 64 && active.max() <= Some(3), "{log}");
 }
 
 #[test]
@@ -68,6 +70,7 @@ fn drift_is_logged_and_warns_even_if_the_mean_ratio_is_one() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", GRPO);
     scene.write("bf16.rlhf", &GRPO.replace("base, optim", "base, dtype: bf16, optim"));
+
     // Large weights make rounding to bf16 matter.
     let mut sharp = Checkpoint::new(1);
     for (name, (_, numbers)) in &mut sharp.tensors {
@@ -75,6 +78,7 @@ fn drift_is_logged_and_warns_even_if_the_mean_ratio_is_one() {
         numbers.iter_mut().for_each(|x| *x *= factor);
     }
     sharp.write(&scene.path("sharp"));
+
     for (program, warns) in [("grpo.rlhf", false), ("bf16.rlhf", true)] {
         let ran = scene.train(&[program, "base=./sharp", "--out", &program[..4]]);
         assert_eq!(ran.err.contains("R404"), warns, "{}", ran.err);
@@ -105,6 +109,7 @@ fn no_save_writes_metrics_but_no_model() {
     scene.train(&["grpo.rlhf", "--no-save", "--iterations", "1", "--out", "run"]);
     assert_eq!(scene.metrics("run", "step").len(), 1);
     assert!(!scene.path("run/policy").exists() && !scene.path("run/resume-state").exists());
+
     // It is not a finished run, so `--continue` begins again.
     scene.train(&["grpo.rlhf", "--continue", "--out", "run"]);
     assert!(scene.metrics("run", "step").len() == 2 && scene.path("run/policy").exists());

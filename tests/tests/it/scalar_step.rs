@@ -12,7 +12,7 @@ use rlhf_runtime::model::{AdamW, Dtype, Model, WeightInit};
 use rlhf_runtime::train::{OptimizerStep, Update, update};
 use tch::{Kind, Tensor};
 
-/// Tokens and ends weigh unlike, so that a number of the wrong kind shows.
+/// Token values and end values have different weights in the loss, so that confusing them changes it.
 const PROGRAM: &str = r#"
 data d = jsonl("d.jsonl") { question: text }
 model policy = causal("here")
@@ -27,7 +27,7 @@ step over d[B: 2], iterations: 1 {
 }
 "#;
 
-const DRAWS: WeightInit = WeightInit { seed: 1, model: "critic" };
+const WEIGHT_INIT: WeightInit = WeightInit { seed: 1, model: "critic" };
 
 fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../interpreter/runtime/tests/fixtures/llama-classifier")
@@ -49,7 +49,7 @@ fn training(graph: &Graph) -> Train {
 }
 
 /// The rollout of the fixture.
-fn drawn(train: &Train) -> Rollout {
+fn fixture_rollout(train: &Train) -> Rollout {
     let text = std::fs::read_to_string(folder().join("rows.json")).expect("a committed fixture");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let lists = |key: &str| -> Vec<Vec<u32>> { serde_json::from_value(json[key].clone()).expect("lists of tokens") };
@@ -69,33 +69,35 @@ fn run(mut model: Model, micro_tokens: usize) -> (Vec<Update>, Tensor) {
     let graph = graph();
     let train = training(&graph);
     assert_eq!(train.forwards.len(), 1, "value and end are one pass");
-    let drawn = [drawn(&train)];
+    let rollouts = [fixture_rollout(&train)];
+
     let mut env = Env { iteration: 1.0, iterations: 1.0, ..Env::default() };
     let rollout = graph.rollout(train.forwards[0].rollout);
     let group = rollout.group.expect("the program has a group");
-    let rows = &drawn[0];
+    let rows = &rollouts[0];
     env.shapes.set(rollout.rows, rows.infos.len() / rows.group);
     env.shapes.set(group, rows.group);
     let parents = vec![rollout.rows, group];
     env.shapes.set_ragged(rollout.tokens, parents, rows.offsets());
+
     let mut optimizer = AdamW::new(&model, (0.9, 0.95), 1e-4, 0.1);
     let mut step = || {
         let step = OptimizerStep { optimizer: &mut optimizer, lr: 1e-2, clip_norm: Some(1.0) };
         let mut env = env.clone();
-        update(&graph, &train, &mut env, &drawn, &mut model, step, micro_tokens).expect("a sound step")
+        update(&graph, &train, &mut env, &rollouts, &mut model, step, micro_tokens).expect("a sound step")
     };
     let updates = vec![step(), step()];
     (updates, model.flat().copy())
 }
 
 fn critic() -> Model {
-    Model::load_scalar(&folder(), Dtype::F32, &DRAWS).expect("a committed checkpoint")
+    Model::load_scalar(&folder(), Dtype::F32, &WEIGHT_INIT).expect("a committed checkpoint")
 }
 
 fn adapted() -> Model {
     let lora = rlhf_runtime::model::LoraConfig { rank: 2, alpha: 2.0, targets: vec![], tokens: vec![] };
     let mut model = critic();
-    model.adapt(&model.config.clone(), &lora, &DRAWS).expect("layers to adapt");
+    model.adapt(&model.config.clone(), &lora, &WEIGHT_INIT).expect("layers to adapt");
     model
 }
 
@@ -103,18 +105,20 @@ fn adapted() -> Model {
 fn critic_loss_matches_transformers() {
     let tensors = Tensor::read_safetensors(folder().join("expected.safetensors"));
     let tensors = tensors.expect("a committed fixture");
-    let of = |name: &str| {
-        let found = tensors.iter().find(|(n, _)| n == name);
-        found.expect("in the fixture").1.to_kind(Kind::Double)
+    let tensor_named = |name: &str| {
+        let entry = tensors.iter().find(|(n, _)| n == name);
+        entry.expect("in the fixture").1.to_kind(Kind::Double)
     };
     let mean = |t: Tensor| t.mean(None).double_value(&[]);
-    let (before, after) = (of("before"), of("after"));
+    let before = tensor_named("before");
+    let after = tensor_named("after");
     let expected = mean((&before - 1.0).square()) + 3.0 * mean((&after - 2.0).square());
+
     let (updates, _) = run(critic(), usize::MAX);
-    let close = |a: f64, b: f64| assert!((a - b).abs() < 1e-5, "{a} {b}");
-    close(updates[0].loss, expected);
-    close(updates[0].metrics[0], mean(before));
-    close(updates[0].metrics[1], mean(after));
+    let assert_close = |a: f64, b: f64| assert!((a - b).abs() < 1e-5, "{a} {b}");
+    assert_close(updates[0].loss, expected);
+    assert_close(updates[0].metrics[0], mean(before));
+    assert_close(updates[0].metrics[1], mean(after));
     assert!(updates[0].drift.is_none());
     assert!(updates[1].loss < updates[0].loss);
 }
@@ -123,12 +127,12 @@ fn critic_loss_matches_transformers() {
 fn critic_update_is_independent_of_micro_batches() {
     for model in [critic, adapted] {
         let (whole, weights) = run(model(), usize::MAX);
-        let (cut, cut_weights) = run(model(), 1);
-        for (a, b) in cut.iter().zip(&whole) {
+        let (split, split_weights) = run(model(), 1);
+        for (a, b) in split.iter().zip(&whole) {
             assert!((a.loss / b.loss - 1.0).abs() < 1e-5, "{a:?} {b:?}");
             assert!((a.grad_norm / b.grad_norm - 1.0).abs() < 1e-4, "{a:?} {b:?}");
         }
-        let worst = (weights - cut_weights).abs().max().double_value(&[]);
+        let worst = (weights - split_weights).abs().max().double_value(&[]);
         assert!(worst < 1e-5, "weights differ by {worst:e}");
     }
 }

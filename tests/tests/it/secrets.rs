@@ -22,6 +22,7 @@ step over sums[B: 1], iterations: 1 {{
         std::fs::read_to_string(scene.path("url")).unwrap_or_default()
     );
     scene.write("p.rlhf", &program);
+
     let mut command = scene.command(&["run", "p.rlhf", "--threads", "1"]);
     command.env("HF_TOKEN", "of-the-hub").env("JUDGE_KEY", "of-the-judge").env("LD_LIBRARY_PATH", "/mine");
     let output = command.output().expect("rlhf starts");
@@ -36,16 +37,18 @@ fn rewards_inherit_only_declared_secrets_and_the_users_library_path() {
         "own/fine.py",
         "import os\ndef fine(t):\n    os.system('env > seen')\n    return len(os.environ['JUDGE_KEY'])\n",
     );
+
     for source in ["python(\"own/fine.py:fine\"", "command(\"sh -c 'env > seen; sed s/.*/1/'\""] {
         scene.write("seen", "");
-        let (succeeded, said) = run(&scene, &format!("{source}, env: [\"JUDGE_KEY\"])"));
-        assert!(succeeded, "{said}");
-        let seen = scene.read("seen");
-        assert!(seen.contains("of-the-judge") && !seen.contains("of-the-hub"), "{source}");
-        assert!(seen.lines().any(|line| line == "LD_LIBRARY_PATH=/mine"), "{source}");
+        let (succeeded, stderr) = run(&scene, &format!("{source}, env: [\"JUDGE_KEY\"])"));
+        assert!(succeeded, "{stderr}");
+        let environment = scene.read("seen");
+        assert!(environment.contains("of-the-judge") && !environment.contains("of-the-hub"), "{source}");
+        assert!(environment.lines().any(|line| line == "LD_LIBRARY_PATH=/mine"), "{source}");
     }
-    let (succeeded, said) = run(&scene, "python(\"own/fine.py:fine\")");
-    assert!(!succeeded && said.contains("[\"JUDGE_KEY\"]"), "{said}");
+
+    let (succeeded, stderr) = run(&scene, "python(\"own/fine.py:fine\")");
+    assert!(!succeeded && stderr.contains("[\"JUDGE_KEY\"]"), "{stderr}");
 }
 
 #[test]
@@ -53,7 +56,7 @@ fn service_token_is_sent_but_never_shown() {
     let scene = Scene::new();
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("it is bound");
-    // It refuses, and repeats what it was sent.
+    // The service answers 401, and echoes the credentials that it received.
     let service = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("a request");
         let lines = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
@@ -61,15 +64,18 @@ fn service_token_is_sent_but_never_shown() {
         write!(stream, "HTTP/1.1 401 No\r\ncontent-length: {}\r\n\r\n{keys}", keys.len()).expect("an answer");
         (keys, stream)
     });
+
     scene.write("url", &format!("http://me:of-the-user@{address}/score?key=of-the-query"));
-    let (_, said) = run(&scene, "http(url, token: \"JUDGE_KEY\")");
-    assert!(said.contains(&format!("http://{address}/score")) && said.contains("401"), "{said}");
+    let (_, stderr) = run(&scene, "http(url, token: \"JUDGE_KEY\")");
+    assert!(stderr.contains(&format!("http://{address}/score")) && stderr.contains("401"), "{stderr}");
     assert!(service.join().expect("it answered").0.contains("Bearer of-the-judge"));
+
     assert_eq!(scene.rlhf(&["report", "runs/p-1"]).code, 0);
-    for shown in [said, scene.read("runs/p-1/report.html")] {
+    for shown in [stderr, scene.read("runs/p-1/report.html")] {
         assert!(!shown.contains("of-the"), "{shown}");
     }
     assert!(!scene.read("runs/p-1/job.json").contains("of-the-judge"));
-    let (succeeded, said) = run(&scene, "http(url, token: \"NOT_SET\")");
-    assert!(!succeeded && said.contains("`NOT_SET` does not contain a token"), "{said}");
+
+    let (succeeded, stderr) = run(&scene, "http(url, token: \"NOT_SET\")");
+    assert!(!succeeded && stderr.contains("`NOT_SET` does not contain a token"), "{stderr}");
 }

@@ -29,10 +29,10 @@ fn run(scene: &Scene, name: &str, iterations: usize, rest: &str) -> Vec<Value> {
     scene.metrics(name, "step")
 }
 
-fn zero(line: &Value, metrics: &[&str]) {
+fn assert_zero(line: &Value, metrics: &[&str]) {
     for metric in metrics {
-        let found = number(line, metric);
-        assert!(found.abs() < 1e-5, "`{metric}` is {found}");
+        let value = number(line, metric);
+        assert!(value.abs() < 1e-5, "`{metric}` is {value}");
     }
 }
 
@@ -57,9 +57,10 @@ fn pick_keeps_the_values_of_the_chosen_responses() {
     ended: mean(if best.finished == pick(roll.finished, G, i) then 0 else 1)
 }
 "#;
+
     for line in run(&scene, "raft", 2, rest) {
-        let all = ["live", "picked", "sampled", "scored", "length", "text", "best", "ended"];
-        zero(&line, &all);
+        let gaps = ["live", "picked", "sampled", "scored", "length", "text", "best", "ended"];
+        assert_zero(&line, &gaps);
         assert!(number(&line, "policy.grad_norm") > 0.0);
     }
 }
@@ -80,8 +81,9 @@ fn top_returns_the_best_responses_in_order() {
     text: mean(if pick(every.text, G, 0) == pick(roll.text, G, argmax(s, G)) then 0 else 1)
 }
 "#;
+
     for line in run(&scene, "top", 2, rest) {
-        zero(&line, &["sampled", "same", "largest", "smallest", "text"]);
+        assert_zero(&line, &["sampled", "same", "largest", "smallest", "text"]);
     }
 }
 
@@ -98,8 +100,8 @@ const KEPT: &str = r#"
 }
 "#;
 
-/// The same, its rows weighed by hand.
-const WEIGHED: &str = r#"
+/// The loss of [`KEPT`], with a mask in place of `rows`.
+const MASKED: &str = r#"
   d   = if number(answer) > 4 then 1 else 0
   ref = logp(policy, roll)
   adv = s - mean(s, G)
@@ -115,15 +117,16 @@ const WEIGHED: &str = r#"
 #[test]
 fn loss_over_selected_rows_matches_a_masked_loss() {
     let scene = Scene::new();
-    let part = run(&scene, "part", 3, KEPT);
-    let weighed = run(&scene, "weighed", 3, WEIGHED);
-    for (a, b) in part.iter().zip(&weighed) {
+    let selected = run(&scene, "part", 3, KEPT);
+    let masked = run(&scene, "weighed", 3, MASKED);
+    for (a, b) in selected.iter().zip(&masked) {
         for metric in ["policy.loss", "policy.grad_norm", "kept", "kl"] {
-            let (a, b) = (number(a, metric), number(b, metric));
+            let a = number(a, metric);
+            let b = number(b, metric);
             assert!((a - b).abs() <= 1e-4 * b.abs().max(1e-2), "{metric}: {a} and {b}");
         }
     }
-    let kept: Vec<f64> = part.iter().map(|line| number(line, "kept")).collect();
+    let kept: Vec<f64> = selected.iter().map(|line| number(line, "kept")).collect();
     assert!(kept.iter().any(|k| *k < 3.0), "{kept:?}");
 }
 
@@ -151,13 +154,15 @@ fn empty_selection_skips_the_update_and_warns() {
     let file = "none.rlhf";
     scene.write(file, &(head(2) + &rest));
     let ran = scene.train(&[file, "--out", "none"]);
-    let said = "no row is left for an update of `train policy`, which is skipped";
-    assert_eq!(ran.err.matches(said).count() + ran.out.matches(said).count(), 1, "{}", ran.err);
+
+    let message = "no row is left for an update of `train policy`, which is skipped";
+    assert_eq!(ran.err.matches(message).count() + ran.out.matches(message).count(), 1, "{}", ran.err);
     for line in scene.metrics("none", "step") {
         assert_eq!(line["metrics"]["policy.loss"], Value::Null, "{line}");
         assert_eq!(number(&line, "kept"), 0.0);
         assert_eq!(number(&line, "kl"), 0.0);
     }
+
     let weights = |dir: &str| {
         let bytes = scene.bytes(&format!("{dir}/model.safetensors"));
         let file = safetensors::SafeTensors::deserialize(&bytes).expect("a checkpoint");
@@ -170,12 +175,12 @@ fn empty_selection_skips_the_update_and_warns() {
 #[test]
 fn minibatch_sees_only_its_own_selected_rows() {
     let scene = Scene::new();
-    let cut = KEPT.replace(
+    let split = KEPT.replace(
         "train policy {",
         "train policy, minibatch: 1, shuffle: false {\n log here: sum(mean(s, G) * 0 + 1, D)",
     );
-    for line in run(&scene, "cut", 2, &cut) {
-        // Of three updates those without a row of the part are skipped, each of the others has one.
+    for line in run(&scene, "cut", 2, &split) {
+        // Minibatches without a selected row are skipped, and each of the others has exactly one.
         assert_eq!(number(&line, "here"), 1.0, "{line}");
     }
 }
@@ -196,29 +201,33 @@ fn per_response_prompts_are_sampled_independently() {
     gold: mean(of_gold)
 }
 "#;
+
     for line in run(&scene, "over", 2, rest) {
-        zero(&line, &["again"]);
+        assert_zero(&line, &["again"]);
         assert_eq!(number(&line, "count"), 12.0);
         assert_eq!(number(&line, "more"), 24.0);
         assert!(number(&line, "gold") < 0.0);
     }
+
     let samples = scene.lines("over/samples.jsonl");
-    let of =
+    let samples_of =
         |call: &str| -> Vec<&Value> { samples.iter().filter(|s| s["call"] == call && s["iteration"] == 1).collect() };
-    let again = of("again");
+    let again = samples_of("again");
     assert_eq!(again.len(), 12);
     let mut texts: Vec<&str> = again.iter().filter_map(|s| s["response"].as_str()).collect();
     texts.sort_unstable();
     texts.dedup();
     assert!(texts.len() > 10, "{texts:?}");
-    let (first, second) = (of("roll"), of("more"));
+
+    let first = samples_of("roll");
+    let second = samples_of("more");
     assert_eq!(second.len(), 24);
     for (i, sample) in second.iter().enumerate() {
         // Two samples to each of the four responses to a row.
-        let asked = &first[i / 2];
-        assert_eq!(sample["row"], asked["row"]);
+        let parent = &first[i / 2];
+        assert_eq!(sample["row"], parent["row"]);
         assert_eq!(sample["sample"], i % 8);
-        let prompt = format!("{}?", asked["response"].as_str().expect("text"));
+        let prompt = format!("{}?", parent["response"].as_str().expect("text"));
         assert_eq!(sample["prompt"], prompt);
     }
 }
@@ -239,28 +248,32 @@ fn rows_chosen_by_top_can_be_sampled_again() {
   log same: mean(abs(own - more.logp)), s: mean(c), top: mean(top(number(answer), B, by: number(answer), k: 1)) - max(number(answer))
 }
 "#;
+
     for line in run(&scene, "far", 2, rest) {
-        zero(&line, &["same", "top"]);
+        assert_zero(&line, &["same", "top"]);
         // Of three minibatches two have a chosen row with two responses.
         assert!((number(&line, "live") - 4.0 / 3.0).abs() < 1e-9, "{line}");
     }
+
     let samples = scene.lines("far/samples.jsonl");
     let rows = |call: &str| -> Vec<u64> {
-        let of = samples.iter().filter(|s| s["call"] == call && s["iteration"] == 1);
-        of.filter_map(|s| s["row"].as_u64()).collect()
+        let of_call = samples.iter().filter(|s| s["call"] == call && s["iteration"] == 1);
+        of_call.filter_map(|s| s["row"].as_u64()).collect()
     };
-    let (all, again) = (rows("roll"), rows("more"));
-    assert_eq!(again.len(), 4);
-    assert!(again.iter().all(|row| all.contains(row)));
-    assert_eq!((again[0], again[2]), (again[1], again[3]));
+    let batch_rows = rows("roll");
+    let chosen_rows = rows("more");
+    assert_eq!(chosen_rows.len(), 4);
+    assert!(chosen_rows.iter().all(|row| batch_rows.contains(row)));
+    assert_eq!((chosen_rows[0], chosen_rows[2]), (chosen_rows[1], chosen_rows[3]));
+
     let answers = scene.lines("sums.jsonl");
     let answer = |row: u64| -> u32 {
         let text = answers[row as usize]["answer"].as_str().expect("text");
         text.parse().expect("a sum")
     };
-    let least = again.iter().map(|r| answer(*r)).min();
-    let left = all.iter().filter(|r| !again.contains(r)).map(|r| answer(*r)).max();
-    assert!(least >= left, "{again:?} of {all:?}");
+    let lowest_chosen = chosen_rows.iter().map(|r| answer(*r)).min();
+    let highest_other = batch_rows.iter().filter(|r| !chosen_rows.contains(r)).map(|r| answer(*r)).max();
+    assert!(lowest_chosen >= highest_other, "{chosen_rows:?} of {batch_rows:?}");
 }
 
 #[test]
@@ -273,7 +286,7 @@ fn reward_is_called_only_where_its_condition_holds() {
 }
 reward odd(n: float) -> float = python("odd.py:odd")
 "#;
-    zero(&run(&scene, "odd", 1, rest)[0], &["gap"]);
+    assert_zero(&run(&scene, "odd", 1, rest)[0], &["gap"]);
 }
 
 #[test]
@@ -284,7 +297,7 @@ fn stop_string_in_a_prefix_does_not_end_the_response() {
 }
 "#;
     let line = &run(&Scene::new(), "led", 1, rest)[0];
-    zero(line, &["other"]);
+    assert_zero(line, &["other"]);
     assert!(number(line, "sampled") > 2.0);
 }
 
@@ -300,7 +313,7 @@ fn stop_string_may_begin_in_the_prefix() {
 "#
     );
     let line = &run(&Scene::new(), "led", 1, &rest)[0];
-    zero(line, &["continued"]);
+    assert_zero(line, &["continued"]);
     assert!(number(line, "hits") > 0.0);
 }
 
@@ -315,5 +328,5 @@ fn latest_gives_each_row_its_own_newest_entry() {
 data seen = pool(size: 2, per: sums) { stamp: float }
 state expected: float[sums] = -1
 "#;
-    run(&Scene::new(), "seen", 7, rest).iter().for_each(|line| zero(line, &["gap"]));
+    run(&Scene::new(), "seen", 7, rest).iter().for_each(|line| assert_zero(line, &["gap"]));
 }

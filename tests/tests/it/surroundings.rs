@@ -38,7 +38,8 @@ fn full_disk_leaves_no_partial_json_line() {
     let scene = Scene::new();
     scene.write("samples.rlhf", SAMPLES);
     let run = scene.command(&["run", "samples.rlhf", "--threads", "1", "--quiet", "--out", "run"]);
-    // No file may be longer than this many bytes, in blocks of 512: writing takes what fits of a line.
+
+    // `ulimit -f` counts blocks of 512 bytes. The write that crosses the limit is partial.
     let limit = 96 * 512;
     let mut limited = Command::new("sh");
     limited
@@ -47,10 +48,11 @@ fn full_disk_leaves_no_partial_json_line() {
         .args(run.get_args())
         .current_dir(scene.path(""))
         .envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
+
     let output = limited.output().expect("a shell starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("cannot write"), "{said}");
-    // Each line is read as an object.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("cannot write"), "{stderr}");
+    // `lines` panics on a line that is not valid JSON.
     assert!(scene.lines("run/samples.jsonl").len() > 100);
     let length = scene.bytes("run/samples.jsonl").len();
     assert!((limit - 400..=limit).contains(&length), "{length}");
@@ -68,14 +70,15 @@ fn control_characters_of_data_and_names_never_reach_the_terminal() {
     scene.write("a.jsonl", "{\"que\\u001b[31mstion\": \"a\", \"\\u009b2J\": \"b\"}\n");
     scene.write("b.jsonl", "{\"question\": \"\u{1b}]0;title\u{7}\", \"answer\": \"b\"}\n");
     scene.write("c\u{1b}[2J.jsonl", "{\"question\": 1}\n");
+
     for file in ["a.jsonl", "b.jsonl", "c\u{1b}[2J.jsonl", "d\u{1b}[2J.jsonl"] {
         program(file);
         for format in ["human", "concise", "github", "json"] {
             let ran = scene.rlhf(&["check", "p.rlhf", "--format", format]);
-            let said = format!("{}{}", ran.out, ran.err);
-            assert_eq!(ran.code, 1, "{said:?}");
-            let obeyed = |c: char| c.is_control() && c != '\n';
-            assert!(!said.contains(obeyed), "{format}: {said:?}");
+            let printed = format!("{}{}", ran.out, ran.err);
+            assert_eq!(ran.code, 1, "{printed:?}");
+            let is_control = |c: char| c.is_control() && c != '\n';
+            assert!(!printed.contains(is_control), "{format}: {printed:?}");
         }
     }
 }
@@ -87,26 +90,30 @@ fn ctrl_z_suspends_the_ranks_and_fg_resumes_them() {
     let mut run = scene.start(&["run", "samples.rlhf", "--json", "--threads", "1", "--out", "run"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     run.signal("TSTP");
+
     // The state of a process and its parent, behind its name in brackets.
     let stat = |id: &str| {
         let text = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
         let mut rest = text.rsplit_once(") ")?.1.split(' ').map(String::from);
         Some((rest.next()?, rest.next()?))
     };
-    let processes = || {
+    let process_states = || {
         let entries = std::fs::read_dir("/proc").expect("processes are listed");
         let names = entries.flatten().filter_map(|e| e.file_name().into_string().ok());
-        let own = names.filter_map(|id| Some((stat(&id)?, id)));
-        own.filter(|((_, parent), id)| *parent == run.id() || *id == run.id())
+        let stats = names.filter_map(|id| Some((stat(&id)?, id)));
+        stats
+            .filter(|((_, parent), id)| *parent == run.id() || *id == run.id())
             .map(|((state, _), _)| state)
             .collect::<Vec<_>>()
     };
+
     // A process that is not suspended ends, and stays as a zombie.
-    let mut states = processes();
+    let mut states = process_states();
     while !states.iter().all(|state| state == "T" || state == "Z") {
         std::thread::sleep(std::time::Duration::from_millis(20));
-        states = processes();
+        states = process_states();
     }
+
     run.signal("CONT");
     assert_eq!(states, ["T", "T"]);
     assert_eq!(run.end().code, 0);
@@ -116,17 +123,20 @@ fn ctrl_z_suspends_the_ranks_and_fg_resumes_them() {
 #[test]
 fn continue_starts_or_resumes_a_run() {
     let scene = scene();
-    let night = ["p.rlhf", "--out", "a night", "--continue"];
-    let cut = scene.train(&[&night[..], &["--iterations", "2"]].concat());
-    assert!(cut.out.contains("rlhf run --resume 'a night'"), "{}", cut.out);
-    let other = scene.rlhf(&["run", "p.rlhf", "lr=1e-2", "--out", "a night", "--continue"]);
-    assert_eq!(other.code, 2);
-    assert!(other.err.contains("`lr` was 0.001 and is 0.01"), "{}", other.err);
-    let rest = scene.train(&night);
-    assert!(rest.out.contains("2 iterations in"), "{}", rest.out);
+    let args = ["p.rlhf", "--out", "a night", "--continue"];
+    let stopped = scene.train(&[&args[..], &["--iterations", "2"]].concat());
+    assert!(stopped.out.contains("rlhf run --resume 'a night'"), "{}", stopped.out);
+
+    let refused = scene.rlhf(&["run", "p.rlhf", "lr=1e-2", "--out", "a night", "--continue"]);
+    assert_eq!(refused.code, 2);
+    assert!(refused.err.contains("`lr` was 0.001 and is 0.01"), "{}", refused.err);
+
+    let resumed = scene.train(&args);
+    assert!(resumed.out.contains("2 iterations in"), "{}", resumed.out);
     assert_eq!(scene.metrics("a night", "step").len(), 4);
-    let done = scene.train(&night);
-    assert!(done.err.contains("has completed all its iterations"), "{}", done.err);
+
+    let completed = scene.train(&args);
+    assert!(completed.err.contains("has completed all its iterations"), "{}", completed.err);
     assert_eq!(scene.metrics("a night", "step").len(), 4);
 }
 
@@ -164,6 +174,7 @@ fn continue_restarts_a_run_without_a_save() {
     scene.write("night/metrics.jsonl", "{\"kind\":\"step\",\"itera");
     scene.train(&["p.rlhf", "--out", "night", "--continue"]);
     assert_eq!(scene.metrics("night", "step").len(), 4);
+
     scene.write("mine/notes.txt", "not a run");
     let refused = scene.rlhf(&["run", "p.rlhf", "--out", "mine", "--continue"]);
     assert_eq!(refused.code, 2);
@@ -199,6 +210,7 @@ fn check_retries_a_reward_after_its_package_is_installed() {
         .replace("fine(question)", "fine(gold.text, answer)");
     scene.write("p.rlhf", &program);
     scene.write("fine.py", "import late_package\ndef fine(response, answer):\n    return 1.0\n");
+
     // Files beside the script count as part of it.
     let site = Scene::new();
     let check = || {
@@ -206,6 +218,7 @@ fn check_retries_a_reward_after_its_package_is_installed() {
         let output = command.env("PYTHONPATH", site.path("")).output();
         output.expect("it starts").status.code()
     };
+
     assert_eq!(check(), Some(1));
     site.write("late_package.py", "");
     assert_eq!(check(), Some(0));

@@ -62,6 +62,7 @@ fn slow_killed_sweep_ends_with_the_same_report() {
         }
         sweep.end();
     }
+
     let last = scene.rlhf(&words("cut"));
     assert_eq!(last.code, 0, "{}", last.err);
     for name in ["report.html", "curves.svg", "summary.json", "lr=1e-2/seed-1/policy/model.safetensors"] {

@@ -1,4 +1,4 @@
-//! The rules of the house: which room may see which, how long a file may be, what is said where.
+//! Rules about the code itself: dependencies between crates, the length of files, and where certain APIs may be used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,7 +9,7 @@ use rlhf_lang::lint::RULES;
 use rlhf_test_support::root;
 use serde_json::Value;
 
-/// Direct dependencies of a room that are allowed, among the workspace's crates.
+/// The workspace crates that each crate may depend on directly.
 const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-stdlib", &[]),
     ("rlhf-shipped", &[]),
@@ -100,8 +100,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Packages that a room must never see, directly or through others.
-const NEVER: [(&str, &[&str]); 9] = [
+/// Packages that a crate must not depend on, even transitively.
+const FORBIDDEN: [(&str, &[&str]); 9] = [
     ("rlhf-test-support", &["tch", "torch-sys", "cudarc"]),
     ("rlhf-lang", &["tch", "torch-sys", "clap", "notify", "miette", "cudarc", "ureq", "tokio"]),
     ("rlhf-plan", &["tch", "torch-sys", "clap", "notify", "miette", "cudarc", "ureq", "tokio"]),
@@ -132,31 +132,33 @@ fn dependencies() -> BTreeMap<String, BTreeSet<String>> {
         .output()
         .expect("cargo is there: it runs this test");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo writes JSON");
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_string();
     let names: BTreeMap<String, String> =
         list(&metadata["packages"]).iter().map(|p| (text(&p["id"]), text(&p["name"]))).collect();
-    let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+
+    let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for node in list(&metadata["resolve"]["nodes"]) {
-        let of = all.entry(names[&text(&node["id"])].clone()).or_default();
+        let direct = graph.entry(names[&text(&node["id"])].clone()).or_default();
         for dependency in list(&node["deps"]) {
             let kinds = list(&dependency["dep_kinds"]);
             if kinds.iter().any(|kind| kind["kind"] != "dev") {
-                of.insert(names[&text(&dependency["pkg"])].clone());
+                direct.insert(names[&text(&dependency["pkg"])].clone());
             }
         }
     }
-    all
+    graph
 }
 
-fn reachable(all: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<String> {
+fn reachable(graph: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
-    let mut open = vec![from.to_string()];
-    while let Some(package) = open.pop() {
-        for next in all.get(&package).into_iter().flatten() {
+    let mut pending = vec![from.to_string()];
+    while let Some(package) = pending.pop() {
+        for next in graph.get(&package).into_iter().flatten() {
             if seen.insert(next.clone()) {
-                open.push(next.clone());
+                pending.push(next.clone());
             }
         }
     }
@@ -165,50 +167,51 @@ fn reachable(all: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<S
 
 #[test]
 fn crate_dependencies_follow_the_import_table() {
-    let all = dependencies();
-    for (room, allowed) in IMPORTS.iter().copied() {
-        let found: Vec<&String> = all[room]
+    let graph = dependencies();
+    for (package, allowed) in IMPORTS.iter().copied() {
+        let violations: Vec<&String> = graph[package]
             .iter()
-            .filter(|d| IMPORTS.iter().any(|(name, _)| name == d))
-            .filter(|d| !allowed.contains(&d.as_str()))
+            .filter(|dependency| IMPORTS.iter().any(|(name, _)| name == dependency))
+            .filter(|dependency| !allowed.contains(&dependency.as_str()))
             .collect();
-        assert!(found.is_empty(), "{room} may not depend on {found:?}");
+        assert!(violations.is_empty(), "{package} may not depend on {violations:?}");
     }
-    for (room, never) in NEVER {
-        let seen = reachable(&all, room);
-        let found: Vec<&&str> = never.iter().filter(|d| seen.contains(**d)).collect();
-        assert!(found.is_empty(), "{room} must not see {found:?}");
+
+    for (package, forbidden) in FORBIDDEN {
+        let seen = reachable(&graph, package);
+        let violations: Vec<&&str> = forbidden.iter().filter(|dependency| seen.contains(**dependency)).collect();
+        assert!(violations.is_empty(), "{package} must not see {violations:?}");
     }
-    assert!(all["rlhf-stdlib"].is_empty(), "the standard library is text alone");
+    assert!(graph["rlhf-stdlib"].is_empty(), "the standard library is text alone");
 }
 
 #[test]
 fn terminal_libraries_are_used_only_by_the_cli() {
-    let all = dependencies();
-    for (room, _) in IMPORTS.iter().filter(|(room, _)| *room != "rlhf") {
-        let seen = reachable(&all, room);
-        let found = ["clap", "indicatif", "miette"].map(|name| seen.get(name));
-        assert_eq!(found, [None; 3], "{room}");
+    let graph = dependencies();
+    for (package, _) in IMPORTS.iter().filter(|(package, _)| *package != "rlhf") {
+        let seen = reachable(&graph, package);
+        let violations = ["clap", "indicatif", "miette"].map(|name| seen.get(name));
+        assert_eq!(violations, [None; 3], "{package}");
     }
-    assert!(!reachable(&all, "rlhf-driver").contains("signal-hook"));
+    assert!(!reachable(&graph, "rlhf-driver").contains("signal-hook"));
 }
 
 #[test]
 fn library_prints_nothing_reads_no_arguments_and_never_exits() {
     let words = ["print!", "println!", "io::stdout", "io::stderr", "env::args", "process::exit"];
-    for room in ["hub", "check", "driver"] {
-        let found = breaking(&format!("interpreter/{room}/src"), &words);
-        assert!(found.is_empty(), "{found:#?}");
+    for folder in ["hub", "check", "driver"] {
+        let violations = find_uses(&format!("interpreter/{folder}/src"), &words);
+        assert!(violations.is_empty(), "{violations:#?}");
     }
 }
 
 /// Every Rust file of the workspace with its text, by path from the root.
 fn sources() -> Vec<(String, String)> {
     let mut files = vec![];
-    for room in ["lang", "stdlib", "kernels", "interpreter", "tests", "bench"] {
-        collect(&root().join(room), &mut files);
+    for folder in ["lang", "stdlib", "kernels", "interpreter", "tests", "bench"] {
+        collect(&root().join(folder), &mut files);
     }
-    assert!(files.len() > 20, "the rooms are found");
+    assert!(files.len() > 20, "the sources are found");
     files.sort();
     files
 }
@@ -227,11 +230,11 @@ fn collect(folder: &Path, files: &mut Vec<(String, String)>) {
     }
 }
 
-/// Files under `room` that break a rule, with what they break it by.
-fn breaking(room: &str, words: &[&str]) -> Vec<String> {
+/// The lines of code under `folder` that contain one of `words`, as `path:line: word`.
+fn find_uses(folder: &str, words: &[&str]) -> Vec<String> {
     let sources = sources();
-    let files = sources.iter().filter(|(path, _)| path.starts_with(room));
-    assert!(files.clone().next().is_some(), "{room} has no sources");
+    let files = sources.iter().filter(|(path, _)| path.starts_with(folder));
+    assert!(files.clone().next().is_some(), "{folder} has no sources");
     files
         .flat_map(|(path, text)| {
             let code = text.lines().enumerate().filter(|(_, l)| !is_comment(l));
@@ -262,9 +265,9 @@ fn no_file_is_longer_than_1000_lines() {
 #[test]
 fn every_module_has_a_doc_comment() {
     let sources = sources();
-    let silent: Vec<&String> =
+    let undocumented: Vec<&String> =
         sources.iter().filter(|(_, text)| !text.starts_with("//!")).map(|(path, _)| path).collect();
-    assert!(silent.is_empty(), "{silent:#?}");
+    assert!(undocumented.is_empty(), "{undocumented:#?}");
 }
 
 #[test]
@@ -272,16 +275,16 @@ fn pure_crates_do_no_io() {
     let words =
         ["std::fs", "std::env", "std::net", "std::time", "std::thread", "std::process", "println!", "eprintln!"];
     for folder in ["lang/src", "lang/graph/src", "interpreter/plan/src", "interpreter/reports/src"] {
-        let found = breaking(folder, &words);
-        assert!(found.is_empty(), "{found:#?}");
+        let violations = find_uses(folder, &words);
+        assert!(violations.is_empty(), "{violations:#?}");
     }
 }
 
 #[test]
 fn executors_do_not_depend_on_model_families() {
     let words = ["family", "families", "names::", "model_type"];
-    let found = breaking("interpreter/model/src/executors", &words);
-    assert!(found.is_empty(), "{found:#?}");
+    let violations = find_uses("interpreter/model/src/executors", &words);
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 const MODEL: &str = "interpreter/model/src/";
@@ -307,15 +310,15 @@ const RUNTIME_LAYERS: [&[&str]; 12] = [
 /// The top-level modules that code names by `crate::`, also within `crate::{…}`.
 fn imported_modules(text: &str) -> BTreeSet<String> {
     let code: String = text.lines().filter(|line| !is_comment(line)).collect();
-    let mut found = BTreeSet::new();
+    let mut modules = BTreeSet::new();
     for path in code.split("crate::").skip(1) {
         let paths = match path.strip_prefix('{') {
             Some(group) => group.split(';').next().unwrap_or(group).split(',').collect(),
             None => vec![path],
         };
-        found.extend(paths.into_iter().map(|path| first_word(path).to_string()));
+        modules.extend(paths.into_iter().map(|path| first_word(path).to_string()));
     }
-    found
+    modules
 }
 
 fn first_word(text: &str) -> &str {
@@ -326,17 +329,17 @@ fn first_word(text: &str) -> &str {
 #[test]
 fn runtime_modules_import_only_lower_layers() {
     let layer = |module: &str| RUNTIME_LAYERS.iter().position(|layer| layer.contains(&module));
-    let mut found = vec![];
+    let mut violations = vec![];
     for (path, text) in sources() {
-        let Some(own) = path.strip_prefix(RUNTIME).map(first_word) else {
+        let Some(importer) = path.strip_prefix(RUNTIME).map(first_word) else {
             continue;
         };
-        assert!(layer(own).is_some(), "`{own}` needs a place in RUNTIME_LAYERS");
+        assert!(layer(importer).is_some(), "`{importer}` needs a place in RUNTIME_LAYERS");
         let imported = imported_modules(&text).into_iter();
-        let upward = imported.filter(|other| other != own && layer(other) >= layer(own));
-        found.extend(upward.map(|other| format!("{path} imports {other}")));
+        let upward = imported.filter(|other| other != importer && layer(other) >= layer(importer));
+        violations.extend(upward.map(|other| format!("{path} imports {other}")));
     }
-    assert!(found.is_empty(), "{found:#?}");
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 #[test]
@@ -358,14 +361,14 @@ fn runtime_type_names_are_unique() {
 
 #[test]
 fn model_crate_does_not_depend_on_programs_or_estimates() {
-    let mut found = breaking(MODEL, &["rlhf_graph", "rlhf_plan::estimate"]);
+    let mut violations = find_uses(MODEL, &["rlhf_graph", "rlhf_plan::estimate"]);
     // A fault is a diagnostic, a program declares some settings, and the planner's sizes are the defaults.
-    found.retain(|place| {
+    violations.retain(|place| {
         !["fault.rs", "declared.rs", "sizes.rs", "generate/mod.rs"]
             .iter()
             .any(|file| place[MODEL.len()..].starts_with(file))
     });
-    assert!(found.is_empty(), "{found:#?}");
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 #[test]
@@ -374,10 +377,10 @@ fn unsafe_code_is_confined_to_kernels_and_comm() {
     let word = concat!("un", "safe");
     let forms = [format!("{word} {{"), format!("{word} fn"), format!("{word} impl"), format!("{word} extern")];
     let forms: Vec<&str> = forms.iter().map(String::as_str).collect();
-    for room in ["lang", "stdlib", "interpreter", "tests"] {
-        let mut found = breaking(room, &forms);
-        found.retain(|place| !place.starts_with("interpreter/comm/"));
-        assert!(found.is_empty(), "{found:#?}");
+    for folder in ["lang", "stdlib", "interpreter", "tests"] {
+        let mut violations = find_uses(folder, &forms);
+        violations.retain(|place| !place.starts_with("interpreter/comm/"));
+        assert!(violations.is_empty(), "{violations:#?}");
     }
 }
 
@@ -420,8 +423,8 @@ fn codes(text: &str) -> Vec<String> {
 
 #[test]
 fn rank_programs_do_not_depend_on_estimates() {
-    let mut found = breaking("interpreter/plan/src", &["estimate::"]);
+    let mut violations = find_uses("interpreter/plan/src", &["estimate::"]);
     // An event of `job.rs` carries what `rlhf profile` measured.
-    found.retain(|place| !place.contains("/estimate/") && !place.contains("/job.rs"));
-    assert!(found.is_empty(), "{found:#?}");
+    violations.retain(|place| !place.contains("/estimate/") && !place.contains("/job.rs"));
+    assert!(violations.is_empty(), "{violations:#?}");
 }

@@ -31,7 +31,7 @@ fn python() -> String {
 }
 
 /// Standard output and standard error of a command that succeeds, with all trackers kept to the scene.
-fn locally(scene: &Scene, command: &mut Command) -> (String, String) {
+fn run_locally(scene: &Scene, command: &mut Command) -> (String, String) {
     let output = command
         .current_dir(scene.path(""))
         .env("RLHF_PYTHON", python())
@@ -51,26 +51,32 @@ fn locally(scene: &Scene, command: &mut Command) -> (String, String) {
 }
 
 fn train(scene: &Scene, words: &str) -> String {
-    locally(scene, scene.command(&["run", "--threads", "1"]).args(words.split(' '))).1
+    run_locally(scene, scene.command(&["run", "--threads", "1"]).args(words.split(' '))).1
 }
 
 #[test]
 fn slow_every_tracker_holds_the_curves_of_a_resumed_run_once() {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);
-    let all = "wandb,mlflow,tensorboard,trackio";
-    let mut said = train(&scene, &format!("p.rlhf lr=0.002 --out run --iterations 2 --track {all}"));
-    said += &train(&scene, "--resume run");
-    for tracker in all.split(',') {
-        let (out, _) = locally(&scene, Command::new(python()).args([READ_BACK, tracker, "run", "p"]));
-        let held: Value = serde_json::from_str(&out).expect(&out);
-        assert_eq!(json!([held["runs"], held["lr"], held["samples"]]), json!([1, 0.002, 16]), "{tracker}: {said}");
+    let trackers = "wandb,mlflow,tensorboard,trackio";
+    let mut stderr = train(&scene, &format!("p.rlhf lr=0.002 --out run --iterations 2 --track {trackers}"));
+    stderr += &train(&scene, "--resume run");
+
+    for tracker in trackers.split(',') {
+        let (out, _) = run_locally(&scene, Command::new(python()).args([READ_BACK, tracker, "run", "p"]));
+        let stored: Value = serde_json::from_str(&out).expect(&out);
+        assert_eq!(
+            json!([stored["runs"], stored["lr"], stored["samples"]]),
+            json!([1, 0.002, 16]),
+            "{tracker}: {stderr}"
+        );
+
         for (kind, name) in [("step", "surprise"), ("step", "policy.loss"), ("eval", "held_surprise")] {
             // TensorBoard keeps f32.
             let point = |at: &Value, value: &Value| (at.as_u64(), value.as_f64().expect("a number") as f32);
             let lines = scene.metrics("run", kind);
             let expected: Vec<_> = lines.iter().map(|line| point(&line["iteration"], &line["metrics"][name])).collect();
-            let curve = held["curves"][name].as_array().expect(&out);
+            let curve = stored["curves"][name].as_array().expect(&out);
             let curve: Vec<_> = curve.iter().map(|p| point(&p[0], &p[1])).collect();
             assert_eq!(curve, expected, "{tracker}: {name}");
         }
@@ -84,10 +90,12 @@ fn trackers_that_are_killed_missing_or_failing_change_no_number() {
     scene.write("packages/wandb.py", "import os\nos.kill(os.getpid(), 9)\n");
     scene.write("packages/mlflow.py", "raise ConnectionError('nobody answers')\n");
     scene.write("packages/trackio.py", "import not_installed\n");
+
     train(&scene, "p.rlhf --out plain");
-    let said = train(&scene, "p.rlhf --out run --track wandb,mlflow --track trackio");
+    let stderr = train(&scene, "p.rlhf --out run --track wandb,mlflow --track trackio");
+
     for words in ["wandb: ended early (signal: 9", "nobody answers", "pip install trackio"] {
-        assert!(said.contains(words), "{said}");
+        assert!(stderr.contains(words), "{stderr}");
     }
     for file in ["samples.jsonl", "policy/model.safetensors"] {
         assert!(scene.bytes(&format!("run/{file}")) == scene.bytes(&format!("plain/{file}")), "{file}");

@@ -59,33 +59,35 @@ fn distance(name: &str, program: &str, model: &str) -> f64 {
     }
     scene.write("program.rlhf", &(FILES.to_string() + program));
     scene.train(&["program.rlhf", "--out", "run"]);
+
     let ours = scene.metrics("run", "step");
     let fixture = include_str!("../fixtures/trajectories.json");
     let fixture: Value = serde_json::from_str(fixture).expect("JSON");
     let theirs = fixture[name].as_array().expect("a list of losses");
     assert_eq!((ours.len(), theirs.len()), (50, 50));
-    let apart = |(ours, theirs): (&Value, &Value)| {
+
+    let relative_error = |(ours, theirs): (&Value, &Value)| {
         let loss = ours["metrics"][format!("{model}.loss")].as_f64();
         let (a, b) = loss.zip(theirs.as_f64()).expect("numbers");
         ((a - b) / b).abs()
     };
-    ours.iter().zip(theirs).map(apart).fold(0.0, f64::max)
+    ours.iter().zip(theirs).map(relative_error).fold(0.0, f64::max)
 }
 
 #[test]
 fn sft_matches_trl_for_fifty_steps() {
-    let apart = distance("sft", SFT, "policy");
-    assert!(apart < 1e-3, "{apart}");
+    let error = distance("sft", SFT, "policy");
+    assert!(error < 1e-3, "{error}");
 }
 
 #[test]
 fn dpo_matches_trl_for_fifty_steps() {
-    let apart = distance("dpo", DPO, "policy");
-    assert!(apart < 1e-3, "{apart}");
+    let error = distance("dpo", DPO, "policy");
+    assert!(error < 1e-3, "{error}");
 }
 
 #[test]
 fn reward_model_matches_trl_for_fifty_steps() {
-    let apart = distance("reward", REWARD, "judge");
-    assert!(apart < 1e-3, "{apart}");
+    let error = distance("reward", REWARD, "judge");
+    assert!(error < 1e-3, "{error}");
 }

@@ -40,8 +40,8 @@ print(json.dumps({
 "#;
 
 fn python() -> String {
-    let set = std::env::var("RLHF_PYTHON").ok().filter(|p| !p.is_empty());
-    set.expect("RLHF_PYTHON names a Python with transformers; ./test sets it")
+    let python = std::env::var("RLHF_PYTHON").ok().filter(|p| !p.is_empty());
+    python.expect("RLHF_PYTHON names a Python with transformers; ./test sets it")
 }
 
 #[test]
@@ -62,31 +62,31 @@ fn transformers_loads_a_trained_checkpoint_and_computes_the_same() {
         .expect("Python starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
-    let answer: Value = serde_json::from_slice(&output.stdout).expect("the reader prints JSON");
+    let reference: Value = serde_json::from_slice(&output.stdout).expect("the reader prints JSON");
 
     let model = Model::load(&checkpoint, Dtype::F32).expect("a saved checkpoint loads");
-    let own = model.forward_logits(&ids);
-    let rows = answer["logits"].as_array().expect("a list");
+    let logits = model.forward_logits(&ids);
+    let rows = reference["logits"].as_array().expect("a list");
     assert_eq!(rows.len(), ids.len());
     for (t, row) in rows.iter().enumerate() {
         let theirs: Vec<f64> = row.as_array().into_iter().flatten().filter_map(Value::as_f64).collect();
-        let ours = Vec::<f64>::try_from(own.get(t as i64).to_kind(tch::Kind::Double)).expect("a row");
+        let ours = Vec::<f64>::try_from(logits.get(t as i64).to_kind(tch::Kind::Double)).expect("a row");
         assert_eq!(ours.len(), theirs.len());
         for (a, b) in ours.iter().zip(&theirs) {
             assert!((a - b).abs() < 2e-4, "position {t}: {a} and {b}");
         }
     }
 
-    let text = answer["text"].as_str().expect("text");
+    let text = reference["text"].as_str().expect("text");
     assert_eq!(text, "<|im_start|>user\n2 + 3 =<|im_end|>\n<|im_start|>assistant\n");
-    let greedy = answer["greedy"].as_array().expect("a list");
+    let greedy = reference["greedy"].as_array().expect("a list");
     assert!((1..=8).contains(&greedy.len()), "{greedy:?}");
     let ids = |list: &Value| -> Vec<u32> {
         let numbers = list.as_array().into_iter().flatten();
         numbers.filter_map(|id| Some(id.as_u64()? as u32)).collect()
     };
-    let mut sequence = ids(&answer["prompt"]);
-    for token in ids(&answer["greedy"]) {
+    let mut sequence = ids(&reference["prompt"]);
+    for token in ids(&reference["greedy"]) {
         let last = model.forward_logits(&sequence).get(-1);
         assert_eq!(last.argmax(0, false).int64_value(&[]), i64::from(token));
         sequence.push(token);

@@ -1,4 +1,4 @@
-//! The verbs' models in whole runs: reward models, critics, LoRA adapters, random weights.
+//! Whole runs with reward models, critics, LoRA adapters and random weights.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -24,7 +24,7 @@ step over pairs[B: 4], iterations: 12 {
 }
 "#;
 
-/// A critic trained on what a rollout is worth, beside a frozen copy of itself.
+/// A critic trained on constant returns, and a frozen copy of it.
 const CRITIC: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model policy = causal("./model", dtype: f32)
@@ -79,25 +79,25 @@ fn series(scene: &Scene, run: &str, metric: &str) -> Vec<f64> {
     scene.metrics(run, "step").iter().map(number).collect()
 }
 
-fn falls(losses: &[f64]) {
+fn assert_halves(losses: &[f64]) {
     let halved = losses.last().zip(losses.first()).map(|(l, f)| 2.0 * l < *f);
     assert_eq!(halved, Some(true), "{losses:?}");
 }
 
-/// How far numbers of equal weights may lie apart: rows come in another order in every epoch.
-fn rounding(dtype: &str) -> f64 {
+/// The tolerance for metrics of unchanged weights, which vary because each epoch reorders the rows.
+fn tolerance(dtype: &str) -> f64 {
     match dtype {
         "bf16" => 2e-2,
         _ => 1e-5,
     }
 }
 
-fn stays(numbers: &[f64], rounding: f64) {
-    let moved = numbers.iter().any(|n| (n - numbers[0]).abs() > rounding);
+fn assert_constant(numbers: &[f64], tolerance: f64) {
+    let moved = numbers.iter().any(|n| (n - numbers[0]).abs() > tolerance);
     assert!(!moved, "{numbers:?}");
 }
 
-/// Runs a Python text with words and gives the JSON it prints.
+/// Runs a Python script with arguments, and parses its output as JSON.
 fn python(text: &str, words: &[&str]) -> Value {
     let set = std::env::var("RLHF_PYTHON").ok().filter(|p| !p.is_empty());
     let python = set.expect("RLHF_PYTHON names a Python with transformers; ./test sets it");
@@ -119,7 +119,7 @@ fn slow_reward_model_learns_pairs_and_matches_transformers() {
     let scene = scene();
     scene.write("reward.rlhf", REWARD);
     scene.train(&["reward.rlhf", "--out", "run"]);
-    falls(&series(&scene, "run", "judge.loss"));
+    assert_halves(&series(&scene, "run", "judge.loss"));
     assert_eq!(series(&scene, "run", "accuracy").last(), Some(&1.0));
 
     let config: Value = serde_json::from_str(&scene.read("run/judge/config.json")).expect("JSON");
@@ -139,7 +139,8 @@ step over pairs[B: 4], iterations: 1 {
 ";
     scene.write("again.rlhf", again);
     scene.train(&["again.rlhf", "--out", "again"]);
-    let text = r#"
+
+    let script = r#"
 import json, sys
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
@@ -155,20 +156,21 @@ for n in range(1, 5):
 print(json.dumps(scores))
 "#;
     let path = scene.path("run/judge").display().to_string();
-    let theirs = numbers(&python(text, &[&path]));
+    let theirs = numbers(&python(script, &[&path]));
+
     let low = theirs.iter().copied().fold(f64::INFINITY, f64::min);
     let high = theirs.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     let mean = theirs.iter().sum::<f64>() / 4.0;
     for (metric, expected) in [("low", low), ("high", high), ("mean", mean)] {
-        let found = series(&scene, "again", metric)[0];
-        assert!((found - expected).abs() < 2e-4, "{metric}: {found} {expected}");
+        let actual = series(&scene, "again", metric)[0];
+        assert!((actual - expected).abs() < 2e-4, "{metric}: {actual} {expected}");
     }
 }
 
 #[test]
 fn slow_reward_model_loads_a_transformers_classifier() {
     let scene = scene();
-    let text = r#"
+    let script = r#"
 import json, sys
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
@@ -181,9 +183,10 @@ AutoTokenizer.from_pretrained(base).save_pretrained(out)
 print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
 "#;
     let path = |name: &str| scene.path(name).display().to_string();
-    let theirs = numbers(&python(text, &[&path("model"), &path("classifier")]));
-    let draws = WeightInit { seed: 0, model: "judge" };
-    let model = Model::load_scalar(&scene.path("classifier"), Dtype::F32, &draws);
+    let theirs = numbers(&python(script, &[&path("model"), &path("classifier")]));
+
+    let init = WeightInit { seed: 0, model: "judge" };
+    let model = Model::load_scalar(&scene.path("classifier"), Dtype::F32, &init);
     let rows = rlhf_runtime::batch::TokenBatch {
         prompts: vec![vec![1, 2].into()],
         group: 1,
@@ -194,6 +197,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
     let values = model.expect("a classifier loads").values(&rows, rlhf_runtime::model::ValuedStates::After);
     let ours = values.after.double_value(&[0]);
     assert!((ours - theirs[0]).abs() < 2e-4, "{ours} {theirs:?}");
+
     scene.write("reward.rlhf", REWARD);
     scene.train(&["reward.rlhf", "base=classifier", "--out", "run"]);
 }
@@ -204,17 +208,19 @@ fn critic_learns_returns_while_its_frozen_copy_is_unchanged() {
     for (dtype, out) in [("f32", "f32"), ("bf16", "bf16")] {
         scene.write("critic.rlhf", &CRITIC.replace("dtype: f32", &format!("dtype: {dtype}")));
         scene.train(&["critic.rlhf", "--out", out]);
-        falls(&series(&scene, out, "critic.loss"));
+        assert_halves(&series(&scene, out, "critic.loss"));
         let drift = series(&scene, out, "drift");
-        assert!(drift[0] < rounding(dtype), "{drift:?}");
+        assert!(drift[0] < tolerance(dtype), "{drift:?}");
         assert!(drift[7] > 0.1, "{drift:?}");
-        stays(&series(&scene, out, "level"), rounding(dtype));
+        assert_constant(&series(&scene, out, "level"), tolerance(dtype));
     }
+
     // The saved critic is where the next run starts.
     let next = CRITIC.replace("scalar(\"./model\"", "scalar(\"f32/critic\"");
     scene.write("next.rlhf", &next);
     scene.train(&["next.rlhf", "--iterations", "1", "--out", "next"]);
-    let (first, last) = (series(&scene, "next", "end")[0], series(&scene, "f32", "end")[7]);
+    let first = series(&scene, "next", "end")[0];
+    let last = series(&scene, "f32", "end")[7];
     assert!((first - 2.0).abs() < (series(&scene, "f32", "end")[0] - 2.0).abs(), "{first} {last}");
 }
 
@@ -234,8 +240,8 @@ fn new_head_is_initialized_from_the_seed() {
 fn critic_learns_faster_with_minibatches_and_epochs() {
     let scene = scene();
     scene.write("critic.rlhf", CRITIC);
-    let cut = CRITIC.replace("train critic {", "train critic, minibatch: 2, epochs: 2 {");
-    scene.write("cut.rlhf", &cut);
+    let split = CRITIC.replace("train critic {", "train critic, minibatch: 2, epochs: 2 {");
+    scene.write("cut.rlhf", &split);
     scene.train(&["critic.rlhf", "--out", "whole"]);
     scene.train(&["cut.rlhf", "--out", "cut"]);
     assert!(series(&scene, "cut", "critic.loss")[7] < series(&scene, "whole", "critic.loss")[7]);
@@ -252,11 +258,13 @@ fn lora_save_under_zero_3_matches_one_rank() {
         let read = |file| Tensor::read_safetensors(file).expect("a checkpoint");
         files.map(|file| BTreeMap::from_iter(read(file)))
     };
-    let (alone, shared) = (saved("d1"), saved("d2z3"));
-    for ((name, a), (same, b)) in alone.iter().flatten().zip(shared.iter().flatten()) {
-        assert_eq!(name, same);
-        let apart = (a - b).abs().max().double_value(&[]);
-        assert!(apart < 1e-3, "{name} is {apart:e} apart");
+
+    let alone = saved("d1");
+    let sharded = saved("d2z3");
+    for ((name, a), (other_name, b)) in alone.iter().flatten().zip(sharded.iter().flatten()) {
+        assert_eq!(name, other_name);
+        let error = (a - b).abs().max().double_value(&[]);
+        assert!(error < 1e-3, "{name} is {error:e} apart");
     }
 }
 
@@ -267,11 +275,11 @@ fn slow_lora_policy_is_saved_merged_and_in_peft_format() {
     scene.train(&["lora.rlhf", "--out", "run"]);
     let losses = series(&scene, "run", "policy.loss");
     assert!(losses[7] < 0.8 * losses[0], "{losses:?}");
-    stays(&series(&scene, "run", "ref"), rounding("f32"));
+    assert_constant(&series(&scene, "run", "ref"), tolerance("f32"));
     assert!(series(&scene, "run", "kl")[0].abs() < 1e-9);
 
     // The adapter applied by hand to the base gives the merged checkpoint's logits.
-    let text = r#"
+    let script = r#"
 import json, sys
 import torch
 from safetensors.torch import load_file
@@ -297,15 +305,16 @@ with torch.no_grad():
 print(json.dumps([len(tensors), (after - whole).abs().max().item(), (after - before).abs().max().item()]))
 "#;
     let path = |name: &str| scene.path(name).display().to_string();
-    let found = numbers(&python(text, &[&path("run/policy-adapter"), &path("run/policy")]));
-    assert_eq!(found[0], 2.0 * 2.0 * 7.0);
-    assert!(found[1] < 1e-4 && found[2] > 0.1, "{found:?}");
+    let results = numbers(&python(script, &[&path("run/policy-adapter"), &path("run/policy")]));
+    let [tensors, merge_error, change] = results[..] else { panic!("{results:?}") };
+    assert_eq!(tensors, 2.0 * 2.0 * 7.0);
+    assert!(merge_error < 1e-4 && change > 0.1, "{results:?}");
 
     // The adapter is a checkpoint as well: on its base it is the merged one.
-    let on = LORA.replace("causal(\"./model\"", "causal(\"run/policy-adapter\"");
-    scene.write("twice.rlhf", &on);
+    let from_adapter = LORA.replace("causal(\"./model\"", "causal(\"run/policy-adapter\"");
+    scene.write("twice.rlhf", &from_adapter);
     scene.train(&["twice.rlhf", "--iterations", "1", "--out", "twice"]);
-    scene.write("on.rlhf", &on.replace("lora: {rank: 4, alpha: 8}, ", ""));
+    scene.write("on.rlhf", &from_adapter.replace("lora: {rank: 4, alpha: 8}, ", ""));
     scene.train(&["on.rlhf", "--iterations", "1", "--out", "on"]);
 
     // The merged checkpoint is the start of the next run.
@@ -314,8 +323,8 @@ print(json.dumps([len(tensors), (after - whole).abs().max().item(), (after - bef
     scene.train(&["next.rlhf", "--iterations", "1", "--out", "next"]);
     let first = series(&scene, "next", "policy.loss")[0];
     assert!(first < losses[7], "{first} {losses:?}");
-    let on = series(&scene, "on", "policy.loss")[0];
-    assert!((first - on).abs() < 1e-5, "{first} {on}");
+    let from_adapter = series(&scene, "on", "policy.loss")[0];
+    assert!((first - from_adapter).abs() < 1e-5, "{first} {from_adapter}");
 }
 
 #[test]
@@ -327,9 +336,11 @@ fn lora_critic_trains_and_saves_a_classifier_adapter() {
     );
     scene.write("critic.rlhf", &text);
     scene.train(&["critic.rlhf", "--out", "run"]);
+
     let losses = series(&scene, "run", "critic.loss");
     assert!(losses[7] < losses[0], "{losses:?}");
-    stays(&series(&scene, "run", "level"), rounding("bf16"));
+    assert_constant(&series(&scene, "run", "level"), tolerance("bf16"));
+
     let config = scene.read("run/critic-adapter/adapter_config.json");
     let config: Value = serde_json::from_str(&config).expect("JSON");
     assert_eq!(config["task_type"], "SEQ_CLS");
@@ -351,6 +362,7 @@ step over sums[B: 6], iterations: 6 {
     for (seed, out) in [("1", "a"), ("1", "b"), ("2", "c")] {
         scene.train(&["fresh.rlhf", "--seed", seed, "--out", out]);
     }
+
     let losses = series(&scene, "a", "policy.loss");
     // Weights of 0.02 give every one of 260 tokens the same probability.
     assert!((losses[0] - 260f64.ln()).abs() < 0.05, "{losses:?}");
@@ -402,8 +414,10 @@ step over sums[B: 3], iterations: 2 {
 "#;
     scene.write("actor.rlhf", program);
     let ran = scene.train(&["actor.rlhf", "--out", "run"]);
+
     assert!(ran.err.contains("`judge` gives random scores") && !ran.err.contains("`critic` gives"), "{}", ran.err);
     assert!(series(&scene, "run", "spread").iter().all(|s| *s > 0.0));
+
     for name in ["actor", "critic"] {
         let file = format!("run/{name}/model.safetensors");
         assert!(scene.path(&file).is_file(), "{file}");

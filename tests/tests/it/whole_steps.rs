@@ -64,10 +64,10 @@ fn number(line: &Value, metric: &str) -> f64 {
     value.as_f64().unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
 }
 
-fn zero(line: &Value, metrics: &[&str]) {
+fn assert_zero(line: &Value, metrics: &[&str]) {
     for metric in metrics {
-        let found = number(line, metric);
-        assert!(found.abs() < 1e-5, "`{metric}` is {found}");
+        let value = number(line, metric);
+        assert!(value.abs() < 1e-5, "`{metric}` is {value}");
     }
 }
 
@@ -77,14 +77,16 @@ fn actor_and_its_critic_learn_from_one_rollout() {
     scene.write("rows.jsonl", ROWS);
     scene.write("ppo.rlhf", PPO);
     scene.train(&["ppo.rlhf", "--out", "run"]);
+
     let steps = scene.metrics("run", "step");
     for line in &steps {
-        zero(line, &["telescopes", "whitened", "running", "places", "none"]);
+        assert_zero(line, &["telescopes", "whitened", "running", "places", "none"]);
         assert_eq!((number(line, "good"), number(line, "n")), (0.5, 19.0));
         assert_eq!(number(line, "digits"), 1.0);
         assert!(number(line, "actor.grad_norm") > 0.0 && number(line, "critic.grad_norm") > 0.0);
         assert!(number(line, "h") > 0.0 && number(line, "error") > 0.0);
     }
+
     // No KL before the first update: the weight goes down by a fiftieth.
     assert!((number(&steps[1], "beta") - 0.098).abs() < 1e-9);
     for line in scene.metrics("run", "eval") {
@@ -128,7 +130,7 @@ fn second_turn_is_scored_picked_and_trained_on_like_the_first() {
     scene.write("turns.rlhf", TURNS);
     scene.train(&["turns.rlhf", "--out", "run"]);
     for line in scene.metrics("run", "step") {
-        zero(&line, &["picked", "along"]);
+        assert_zero(&line, &["picked", "along"]);
         assert!(number(&line, "policy.grad_norm") > 0.0, "{line}");
         assert!(number(&line, "judge.grad_norm") > 0.0, "{line}");
         assert!(number(&line, "longer") > 0.0);

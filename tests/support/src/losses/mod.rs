@@ -35,38 +35,43 @@ pub fn at<'j>(fixture: &'j Json, path: &str) -> &'j Json {
 
 /// The inputs of a case.
 pub fn inputs(fixture: &Json, case: &Case) -> Vec<Input> {
-    inputs::of(fixture, case.world, case.path)
+    inputs::for_batch(fixture, case.batch, case.path)
 }
 
 /// A case's expected results.
 pub fn expected(fixture: &Json, case: &Case) -> Expected {
-    let found = at(fixture, case.path);
-    assert!(!found.is_null(), "no case {}", case.path);
+    let entry = at(fixture, case.path);
+    assert!(!entry.is_null(), "no case {}", case.path);
+
     let keys = ["loss", "mean"];
-    let value = keys.iter().map(|k| &found[*k]).find(|v| !v.is_null());
-    let value = value.unwrap_or(found);
+    let value = keys.iter().map(|k| &entry[*k]).find(|v| !v.is_null());
+    let value = value.unwrap_or(entry);
     let value = match value {
-        Json::Array(rows) if rows.first().is_some_and(Json::is_array) => inputs::trimmed(fixture, value, case.world),
+        Json::Array(rows) if rows.first().is_some_and(Json::is_array) => {
+            inputs::without_padding(fixture, value, case.batch)
+        }
         other => other.clone(),
     };
+
     let gradients = case.by.iter().zip(case.gradients);
     let gradients = gradients
         .map(|(by, key)| {
             let gradient = match *key {
                 // Chosen and rejected in one list.
-                "grad[..3]" => Json::from(found["grad"].as_array().expect("six")[..3].to_vec()),
-                "grad[3..]" => Json::from(found["grad"].as_array().expect("six")[3..].to_vec()),
-                key => found[key].clone(),
+                "grad[..3]" => Json::from(entry["grad"].as_array().expect("six")[..3].to_vec()),
+                "grad[3..]" => Json::from(entry["grad"].as_array().expect("six")[3..].to_vec()),
+                key => entry[key].clone(),
             };
             assert!(!gradient.is_null(), "{} has no {key}", case.path);
             let gradient = match &gradient {
-                Json::Array(rows) if rows[0].is_array() => inputs::trimmed(fixture, &gradient, case.world),
+                Json::Array(rows) if rows[0].is_array() => inputs::without_padding(fixture, &gradient, case.batch),
                 other => other.clone(),
             };
             (*by, gradient)
         })
         .collect();
-    Expected { value, gradients, norm: found["grad_logits_l2"].as_f64() }
+
+    Expected { value, gradients, norm: entry["grad_logits_l2"].as_f64() }
 }
 
 /// |∂loss/∂logits| from the gradients by the token log-probabilities of the two halves of the batch.
@@ -74,7 +79,7 @@ pub fn logits_norm(fixture: &Json, gradients: &[Json]) -> f64 {
     inputs::logits_norm(fixture, gradients)
 }
 
-/// Every number in the order of rows.
+/// Flattens nested lists in row-major order. `null` becomes NaN.
 pub fn flat(json: &Json) -> Vec<f64> {
     match json {
         Json::Array(items) => items.iter().flat_map(flat).collect(),
@@ -83,9 +88,10 @@ pub fn flat(json: &Json) -> Vec<f64> {
     }
 }
 
-/// Equal within 1e-6 of the largest number of the list.
+/// Asserts that the lists agree within 1e-6 of the largest expected magnitude.
 pub fn assert_close(what: &str, ours: &Json, theirs: &Json) {
-    let (a, b) = (flat(ours), flat(theirs));
+    let a = flat(ours);
+    let b = flat(theirs);
     assert_eq!(a.len(), b.len(), "{what}: {ours} against {theirs}");
     let largest = b.iter().fold(0.0f64, |m, x| m.max(x.abs()));
     for (a, b) in a.iter().zip(&b) {

@@ -2,7 +2,7 @@
 
 /// The batch that a program reads: see `inputs.rs` for the names.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum World {
+pub enum Batch {
     /// Four responses of up to five tokens: `lp`, `old`, `ref`, `v`, `r` over tokens; `adv`, `s`.
     Policy,
     /// Three pairs of summed log-probabilities: `win`, `lose`, `rw`, `rl`.
@@ -37,11 +37,11 @@ pub struct Case {
     /// Fixture keys of the gradients; empty if it has only their norm.
     pub gradients: &'static [&'static str],
     /// The input batch.
-    pub world: World,
+    pub batch: Batch,
 }
 
 const fn policy(path: &'static str, uses: &'static [&'static str], program: &'static str) -> Case {
-    Case { path, uses, program, by: &["lp"], gradients: &["grad_log_prob"], world: World::Policy }
+    Case { path, uses, program, by: &["lp"], gradients: &["grad_log_prob"], batch: Batch::Policy }
 }
 
 const fn value(path: &'static str, uses: &'static [&'static str], program: &'static str) -> Case {
@@ -52,7 +52,7 @@ const fn sums(path: &'static str, program: &'static str) -> Case {
     Case {
         by: &["win", "lose"],
         gradients: &["grad_chosen", "grad_rejected"],
-        world: World::Sums,
+        batch: Batch::Sums,
         ..policy(path, &["std.dpo"], program)
     }
 }
@@ -61,21 +61,21 @@ const fn scores(path: &'static str, program: &'static str) -> Case {
     Case {
         by: &["win", "lose"],
         gradients: &["grad[..3]", "grad[3..]"],
-        world: World::Scores,
+        batch: Batch::Scores,
         ..policy(path, &["std.reward"], program)
     }
 }
 
 const fn means(path: &'static str, program: &'static str) -> Case {
-    Case { world: World::Means, ..sums(path, program) }
+    Case { batch: Batch::Means, ..sums(path, program) }
 }
 
 const fn tokens(path: &'static str, program: &'static str) -> Case {
-    Case { gradients: &[], world: World::Tokens, ..sums(path, program) }
+    Case { gradients: &[], batch: Batch::Tokens, ..sums(path, program) }
 }
 
 const fn singles(path: &'static str, program: &'static str) -> Case {
-    Case { gradients: &[], world: World::Singles, ..policy(path, &["std.kto"], program) }
+    Case { gradients: &[], batch: Batch::Singles, ..policy(path, &["std.kto"], program) }
 }
 
 const PPO: &[&str] = &["std.ppo"];
@@ -153,7 +153,7 @@ pub const CASES: &[Case] = &[
     // Optimal transport pairs rows by rank. The language has no sort: here each row is held against all.
     tokens("trl/dpo_loss/aot",
         "sum(if sum(if p_again < sum(win, W) - sum(lose, L) - 1e-9 then 1 else 0, C) == sum(if q_again < q - 1e-9 then 1 else 0, D) then dpo(sum(win, W) - sum(lose, L) - q) else 0) / 3"),
-    Case { world: World::Unpaired, ..tokens("trl/dpo_loss/aot_unpaired",
+    Case { batch: Batch::Unpaired, ..tokens("trl/dpo_loss/aot_unpaired",
         "sum(if sum(if w_again < sum(win - ref_win, W) - 1e-9 then 1 else 0, C) == sum(if l_again < sum(lose - ref_lose, L) - 1e-9 then 1 else 0, D) then dpo(sum(win - ref_win, W) - sum(lose - ref_lose, L)) else 0) / 3") },
 
     Case { uses: &["std.preference"], by: &[], gradients: &[], ..means("trl/orpo/or_term_losses",
@@ -177,9 +177,9 @@ pub const CASES: &[Case] = &[
     singles("trl/kto/kto_weights_1_1.33",
         "mean(kto(sum(lp - ref, T), good > 0, reference_point(other, C), undesirable: 1.33))"),
     singles("trl/kto/apo_zero_unpaired", "mean(kto(sum(lp - ref, T), good > 0))"),
-    Case { world: World::Whiten, ..value("trl/masked_whiten/out", ADVANTAGE, "whiten_variance(x, [B, T])") },
-    Case { world: World::Groups, ..value("trl/nanstd/std", &[], "std(r, G)") },
-    Case { world: World::Groups, ..value("trl/nanstd/mean", &[], "mean(r, G)") },
+    Case { batch: Batch::Whiten, ..value("trl/masked_whiten/out", ADVANTAGE, "whiten_variance(x, [B, T])") },
+    Case { batch: Batch::Groups, ..value("trl/nanstd/std", &[], "std(r, G)") },
+    Case { batch: Batch::Groups, ..value("trl/nanstd/mean", &[], "mean(r, G)") },
 ];
 
 /// Fixture entries that no program is compared with, and the reasons.

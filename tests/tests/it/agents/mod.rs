@@ -14,6 +14,6 @@ fn curve(scene: &Scene, name: &str) -> Vec<f64> {
 
 /// Asserts a run's exit code, and that its diagnostics have a text, however they are wrapped.
 fn assert_says(ran: &Ran, code: i32, text: &str) {
-    let said = Vec::from_iter(ran.err.split_whitespace().filter(|word| *word != "│")).join(" ");
-    assert!(ran.code == code && said.contains(text), "{text}\n{}", ran.err);
+    let stderr = Vec::from_iter(ran.err.split_whitespace().filter(|word| *word != "│")).join(" ");
+    assert!(ran.code == code && stderr.contains(text), "{text}\n{}", ran.err);
 }

@@ -8,7 +8,7 @@ use crate::templates::thoughts::model;
 
 const CALL: &str = r#"<tool_call>{"name": "book", "arguments": {"seats": "2", "hall": "C"}}</tool_call>"#;
 
-/// Plays one episode of an `env`'s source, whose options end here. Each of the `turns` gets an end token.
+/// Plays one episode. `source` is an `env`'s source without its closing parenthesis. Each turn gets an end token.
 fn play(source: &str, turns: &[&str]) -> (ScriptedModel, ScriptedRun) {
     let [params, arguments] =
         if source.starts_with("agent") { ["", "with: app()"] } else { ["price: int", "chat(\"Go.\"), with: app(7)"] };
@@ -20,6 +20,7 @@ step over rows[B: 1], iterations: 1 {{
   log reward: sum(play.reward), finished: sum(play.finished), tokens: sum(len(play, T))
 }}"
     );
+
     let model = model("tagged", "<|im_end|>");
     model.scene.write("app.py", APP);
     let run = model.run(&program, &Vec::from_iter(turns.iter().map(|turn| format!("{turn}<|im_end|>"))));
@@ -56,10 +57,13 @@ fn side_calls_are_trained_only_if_the_program_names_them() {
     let turns = ["v", "w", "x", "y", "z"];
     let (model, run) = play(r#"agent("app.py:side_calls""#, &turns);
     assert_says(&run.ran, 0, r#"also asks for the model "small""#);
+
     let sample = &model.scene.lines("out/samples.jsonl")[0];
-    let found = json!([sample["prompt"][0]["content"], sample["response"], sample["turn_rewards"], sample["finished"]]);
-    assert_eq!(found, json!(["a", "y", [0.0, 1.0], true]));
+    let actual =
+        json!([sample["prompt"][0]["content"], sample["response"], sample["turn_rewards"], sample["finished"]]);
+    assert_eq!(actual, json!(["a", "y", [0.0, 1.0], true]));
     assert_eq!(curve(&model.scene, "tokens"), [4.0]);
+
     for (roles, tokens) in [(r#""small""#, 5.0), (r#"["small", "policy"]"#, 9.0)] {
         let (model, run) = play(&format!(r#"agent("app.py:side_calls", roles: {roles}"#), &turns);
         assert!(!run.ran.err.contains("also asks"));

@@ -1,4 +1,4 @@
-//! No trouble of the trainer or the machine becomes a reward.
+//! Failures of the trainer or the machine never count as an agent's reward.
 
 use rlhf_test_support::{Ran, Scene};
 

@@ -6,8 +6,9 @@ use super::*;
 fn slow_failed_episode_gets_otherwise_without_affecting_others() {
     let scene = scene();
     let once = |name: &str, options: &str| program(name, options).replace("iterations: 2", "iterations: 1");
-    let sound = samples(&scene, "sound", &once("Dice", ""));
-    for (name, why) in [
+    let baseline = samples(&scene, "sound", &once("Dice", ""));
+
+    for (name, reason) in [
         ("Raises", "KeyError: 'door'"),
         ("Late", "no answer within 5 s"),
         ("Prints", "no answer within 5 s"),
@@ -17,25 +18,27 @@ fn slow_failed_episode_gets_otherwise_without_affecting_others() {
     ] {
         let ran = run(&scene, name, &once(name, "timeout: 5, otherwise: -1"));
         assert!(
-            ran.code == 0 && ["R406", ", response ", ", turn ", why].iter().all(|part| ran.err.contains(part)),
+            ran.code == 0 && ["R406", ", response ", ", turn ", reason].iter().all(|part| ran.err.contains(part)),
             "{}",
             ran.err
         );
-        for (sample, sound) in scene.lines(&format!("{name}/samples.jsonl")).iter().zip(sound.chunks(1)) {
-            if said(sound, "assistant").iter().any(|text| text.starts_with('a')) {
+
+        for (sample, baseline) in scene.lines(&format!("{name}/samples.jsonl")).iter().zip(baseline.chunks(1)) {
+            if messages_of(baseline, "assistant").iter().any(|text| text.starts_with('a')) {
                 assert_eq!((&sample["end"], &sample["reward"]), (&json!("failed"), &json!(-1.0)));
             } else {
-                assert_eq!(sample, &sound[0]);
+                assert_eq!(sample, &baseline[0]);
             }
         }
     }
-    for (name, code, told) in [
+
+    for (name, code, message) in [
         ("Raises", 1, "`otherwise: 0` would"),
         ("Wordy", 0, "does not fit into the model's 2048"),
         ("Unseeded", 0, "R407"),
     ] {
         let ran = run(&scene, &format!("bare-{name}"), &once(name, ""));
-        assert!(ran.code == code && ran.err.contains(told), "{}", ran.err);
+        assert!(ran.code == code && ran.err.contains(message), "{}", ran.err);
     }
 }
 
@@ -88,6 +91,7 @@ eval every 1 over held[H: 2] {
 "#;
     let plan = "place two on cluster(nodes: 1, gpus: 2) {\n  play on gpus(1, 2) { dp: 1 }\n  r on gpus(1, 2) { dp: 1 }\n  \
                 again on gpus(1, 2) { dp: 1 }\n after on gpus(1, 2) { dp: 1 }\n  train policy on gpus(0, 1) { dp: 1 }\n}\n";
+
     for (out, plan) in [("one", ""), ("two", plan)] {
         let ran = run(&scene, out, &format!("{program}{plan}"));
         assert_eq!(ran.code, 0, "{}", ran.err);
@@ -101,7 +105,7 @@ eval every 1 over held[H: 2] {
 fn check_reads_a_class_without_running_it() {
     let scene = scene();
     scene.write("talk.rlhf", &program("Game", "timeout: 5, otherwise: 0"));
-    for (methods, told) in [
+    for (methods, message) in [
         (&["reset(self, answer)"][..], "has no `step`"),
         (&["step(self, text)"], "has no `reset`"),
         (&["reset(self, answer)", "step(self)"], "`step` with 0 arguments in line 4"),
@@ -114,18 +118,20 @@ fn check_reads_a_class_without_running_it() {
         let methods: String = methods.iter().map(|method| format!("  def {method}: pass\n")).collect();
         scene.write("games.py", &format!("open('ran', 'w')\nclass Game:\n{methods}"));
         let ran = scene.rlhf(&["check", "talk.rlhf"]);
-        let said = ran.out + &ran.err;
-        assert!(said.contains(told) && (ran.code == 0) == told.is_empty(), "{said}");
+        let output = ran.out + &ran.err;
+        assert!(output.contains(message) && (ran.code == 0) == message.is_empty(), "{output}");
     }
+
     scene.write("talk.rlhf", &unscored(&program("Game", "")));
-    for (values, told) in [("text, 1", "returns 2 values"), ("text, 1, True", "the program reads none")] {
+    for (values, message) in [("text, 1", "returns 2 values"), ("text, 1, True", "the program reads none")] {
         scene.write(
             "games.py",
             &format!("class Game:\n  def reset(self): pass\n  def step(self, text): return {values}\n"),
         );
         let ran = scene.rlhf(&["check", "talk.rlhf"]);
-        assert!((ran.out + &ran.err).contains(told), "{told}");
+        assert!((ran.out + &ran.err).contains(message), "{message}");
     }
+
     assert!(!scene.path("ran").exists());
 }
 
@@ -135,14 +141,17 @@ fn episodes_survive_supervisor_exit_and_resume_without_leaking_processes() {
     let scene = scene();
     let watched = program("Watched", "timeout: 60, otherwise: 0, workers: 2");
     scene.write("end-supervisor", "");
-    let all = samples(&scene, "ended", &watched);
+    let recovered = samples(&scene, "ended", &watched);
     assert!(scene.read("ended/metrics.jsonl").contains("retried/transient"));
+
     let expected = samples(&scene, "whole", &watched);
-    assert_eq!(all, expected);
+    assert_eq!(recovered, expected);
+
     scene.train(&["talk.rlhf", "--out", "parts", "--iterations", "1"]);
     scene.train(&["--resume", "parts"]);
     assert_eq!(scene.lines("parts/samples.jsonl"), expected);
     assert_eq!(metrics(&scene, "parts"), metrics(&scene, "whole"));
+
     for pid in scene.read("pids").split_whitespace() {
         let folder = std::fs::read_link(format!("/proc/{pid}/cwd")).ok();
         assert_ne!(folder, scene.path(".").canonicalize().ok(), "{pid}");

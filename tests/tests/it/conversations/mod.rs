@@ -7,7 +7,7 @@ mod numbers;
 use rlhf_test_support::{Checkpoint, Ran, Scene};
 use serde_json::{Value, json};
 
-/// Two tokens of the model.
+/// A valid and a malformed tool call. Each is a single token of the model.
 const CALL: &str = r#"<tool_call>{"name": "add", "arguments": {"a": 2, "b": 3}}</tool_call>"#;
 const BROKEN: &str = r#"<tool_call>{"name": </tool_call>"#;
 
@@ -33,6 +33,7 @@ fn scene() -> Scene {
     let scene = Scene::new();
     let mut tokenizer: Value = serde_json::from_str(&scene.read("model/tokenizer.json")).unwrap();
     let letters = ["a", "b", "c"].map(|letter| tokenizer["model"]["vocab"][letter].as_u64().unwrap() as usize);
+
     let mut model = Checkpoint::new(7);
     // One feature is large in every embedding, and only the likely tokens read it.
     let (shape, embedding) = model.tensors.get_mut("model.embed_tokens.weight").unwrap();
@@ -44,11 +45,13 @@ fn scene() -> Scene {
     head[258 * width] += 0.3;
     model.config["max_position_embeddings"] = 2048.into();
     model.write(&scene.path("model"));
+
     for (id, text) in [(258, CALL), (259, BROKEN)] {
         let mut token = tokenizer["added_tokens"][0].clone();
         (token["id"], token["content"], token["special"]) = (json!(id), json!(text), json!(false));
         tokenizer["added_tokens"].as_array_mut().unwrap().push(token);
     }
+
     scene.write("model/tokenizer.json", &tokenizer.to_string());
     scene.write(
         "model/chat_template.jinja",
@@ -63,7 +66,7 @@ fn program(name: &str, options: &str) -> String {
     PROGRAM.replace("SOURCE", &format!("python(\"games.py:{name}\", turns: 3, {options})"))
 }
 
-/// The same for tools, which take no arguments and give no reward.
+/// Adapts a program to plain tools, which take no arguments and give no reward.
 fn unscored(program: &str) -> String {
     program
         .replace("(answer: text)", "()")
@@ -92,8 +95,8 @@ fn metrics(scene: &Scene, out: &str) -> Vec<Value> {
     scene.metrics(out, "step").iter().map(|line| line["metrics"].clone()).collect()
 }
 
-/// What a role says in some episodes.
-fn said<'s>(samples: &'s [Value], role: &str) -> Vec<&'s str> {
+/// The contents of one role's messages in the samples.
+fn messages_of<'s>(samples: &'s [Value], role: &str) -> Vec<&'s str> {
     let messages = samples.iter().flat_map(|sample| sample["messages"].as_array().unwrap());
     messages.filter(|message| message["role"] == role).map(|message| message["content"].as_str().unwrap()).collect()
 }

@@ -1,6 +1,6 @@
 //! Models that are trained through adapters, on a base in full or in four bits.
 
-use super::{GRPO, PPO, REMAX, check};
+use super::{GRPO, PPO, REMAX, assert_plans_match};
 
 fn adapted(program: &str, lora: &str) -> String {
     program.replace("optim:", &format!("lora: {{rank: 3, alpha: 5{lora}}}, optim:"))
@@ -8,7 +8,7 @@ fn adapted(program: &str, lora: &str) -> String {
 
 #[test]
 fn slow_lora_actor_and_critic_match_on_every_plan() {
-    check(
+    assert_plans_match(
         "ppo",
         &adapted(PPO, ""),
         &[
@@ -25,7 +25,7 @@ fn slow_lora_actor_and_critic_match_on_every_plan() {
 fn slow_qlora_matches_on_every_plan() {
     // Where all rewards of a group are equal, AdamW would blow up mere rounding.
     let uneven = GRPO.replace("len(roll, T) +", "mean(roll.logp, T) +");
-    check(
+    assert_plans_match(
         "grpo",
         &adapted(&uneven, ", bits: 4, targets: [\"v_proj\", \"o_proj\", \"up_proj\"]"),
         &[("t4", &[("roll", 0, "d2")]), ("d2p2z3", &[("ref", 1, "t2")]), ("d2c2rc", &[])],
@@ -34,5 +34,9 @@ fn slow_qlora_matches_on_every_plan() {
 
 #[test]
 fn slow_qlora_on_moe_matches_on_every_plan() {
-    check("remax", &adapted(REMAX, ", bits: 4"), &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")]), ("d2e2", &[])]);
+    assert_plans_match(
+        "remax",
+        &adapted(REMAX, ", bits: 4"),
+        &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")]), ("d2e2", &[])],
+    );
 }

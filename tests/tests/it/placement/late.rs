@@ -8,9 +8,9 @@ use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_test_support::Scene;
 
-use super::{Plan, Random, check, graph, job, placement, random_plan, run};
+use super::{Plan, Random, assert_plans_match, graph, job, placement, random_plan, run};
 
-/// A model sampled as it was and as it is, and an average as it was.
+/// Samples from a stale policy, the current policy, and a stale EMA.
 const LATE: &str = r#"
 use std.ppo { clipped }
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
@@ -40,7 +40,7 @@ eval every 2 over held {
 }
 "#;
 
-/// All that is sampled is late, so that a plan can overlap iterations.
+/// All training rollouts are stale, so a plan can overlap iterations.
 const APART: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 data held = jsonl("held.jsonl") { question: text, answer: text }
@@ -81,18 +81,18 @@ const APART_PLANS: [Plan; 5] = [
 
 #[test]
 fn slow_stale_weights_match_on_every_plan() {
-    check("late", LATE, &LATE_PLANS);
+    assert_plans_match("late", LATE, &LATE_PLANS);
 }
 
 #[test]
 fn slow_overlapping_iterations_match_one_rank() {
-    check("apart", APART, &APART_PLANS);
+    assert_plans_match("apart", APART, &APART_PLANS);
 }
 
 #[test]
 fn slow_stale_adapters_match_on_every_plan() {
     let adapted = LATE.replace("optim:", "lora: {rank: 2, alpha: 4}, optim:");
-    check("adapted", &adapted, &LATE_PLANS[2..]);
+    assert_plans_match("adapted", &adapted, &LATE_PLANS[2..]);
 }
 
 #[test]
@@ -113,10 +113,12 @@ fn random_plans_with_stale_weights_pass_rehearsal() {
 #[test]
 fn stale_rollout_uses_the_previous_weights() {
     let scene = Scene::new();
-    let alone = graph("apart", APART);
-    let mut short = job(&scene, &alone, &Placement::single(&alone));
-    (short.iterations, short.exact) = (Some(1), false);
+    let baseline = graph("apart", APART);
+    let mut short = job(&scene, &baseline, &Placement::single(&baseline));
+    short.iterations = Some(1);
+    short.exact = false;
     run(&scene, short, "once");
+
     let text = APART
         .replace("step over", "model once = causal(\"./once/policy\")\nstep over")
         .replace("  train policy", "  one = logp(once, roll)\n  train policy")
@@ -124,11 +126,12 @@ fn stale_rollout_uses_the_previous_weights() {
     let graph = graph("apart", &text);
     let mut long = job(&scene, &graph, &Placement::single(&graph));
     long.exact = false;
-    let found: BTreeMap<String, f64> = run(&scene, long, "run").metrics.into_iter().collect();
+    let metrics: BTreeMap<String, f64> = run(&scene, long, "run").metrics.into_iter().collect();
+
     // A training with this learning rate changes log-probabilities by hundredths, and f32 by millionths.
     let is_same = |metric: &str| {
-        let far = (1..=4).map(|i| found[&format!("\"step\" {i} {metric}")]);
-        far.map(|far| far < 1e-4).collect::<Vec<bool>>()
+        let gap = (1..=4).map(|i| metrics[&format!("\"step\" {i} {metric}")]);
+        gap.map(|gap| gap < 1e-4).collect::<Vec<bool>>()
     };
     let first = is_same("drift");
     assert_eq!(first, [true, true, false, false], "the first weights");
@@ -163,7 +166,8 @@ fn stale_sampling_overlaps_with_training() {
         .replace("  log length: mean(len(roll", "  log begins: mean(begins)\n  log length: mean(len(roll")
         .replace("eval every 3", "eval every 5");
     let graph = graph("apart", &text);
-    // Whichever of them reports.
+
+    // Rank 0 reports the metrics, so it takes each role once.
     for (sample, train) in [(0, 1), (1, 0)] {
         let scene = Scene::new();
         scene.write("gate.py", GATE);
@@ -177,8 +181,9 @@ fn stale_sampling_overlaps_with_training() {
             mesh.first = if samples { sample } else { train };
             mesh.layout = Layout::default();
         }
-        let left = run(&scene, job(&scene, &graph, &placement), "run");
-        let steps = left.metrics.iter().filter(|(name, _)| name.ends_with(" kl"));
+
+        let output = run(&scene, job(&scene, &graph, &placement), "run");
+        let steps = output.metrics.iter().filter(|(name, _)| name.ends_with(" kl"));
         assert_eq!(steps.count(), 5, "all are reported");
     }
 }

@@ -66,6 +66,7 @@ fn resumes_under_any_plan(program: &str) -> Scene {
     for name in ["newest", "initial"] {
         assert!(curve(&scene, "whole", name).iter().all(|gap| *gap < 1e-4), "{name}");
     }
+
     samples(&scene, "parts", &["--iterations", "1", "--layout", "p2"]);
     scene.train(&["--resume", "parts", "--iterations", "3", "--layout", "d2"]);
     scene.train(&["--resume", "parts", "--plan", "apart.rlhf"]);
@@ -112,6 +113,7 @@ fn diverged_replay_restarts_the_episode_and_resets_its_age() {
         scene.write("changed", "");
         let ran = scene.train(&["--resume", run, plan[0], plan[1]]);
         std::fs::remove_file(scene.path("changed")).unwrap();
+
         assert!(ran.err.contains("replied differently"), "{}", ran.err);
         assert!(scene.read(&format!("{run}/metrics.jsonl")).contains("game/retried/diverged"));
         for name in ["newest", "initial", "game/failed"] {

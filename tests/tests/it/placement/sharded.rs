@@ -54,14 +54,14 @@ def whole(prompts, completions, completion_ids, **others):
 
 #[test]
 fn slow_operations_across_responses_give_the_numbers_of_one_rank() {
-    let alone = Alone::with_files("crossing", CROSSING, &[("score.py", REWARDS)]);
+    let baseline = Baseline::with_files("crossing", CROSSING, &[("score.py", REWARDS)]);
     let plans: [Plan; 3] = [
         ("d3", &[]),
         ("d2p2", &[("more", 0, "d4"), ("train critic", 0, "d2t2")]),
         ("d2", &[("roll", 2, "d3"), ("q", 1, "d3"), ("train student", 0, "d2t2"), ("train critic", 4, "d1")]),
     ];
     for (plan, settings) in plans.iter().zip([SMALL_SIZES, &[], SMALL_SIZES]) {
-        alone.holds_with(&placement(&alone.graph, plan), &format!("{plan:?}"), settings);
+        baseline.assert_matches_with(&placement(&baseline.graph, plan), &format!("{plan:?}"), settings);
     }
 }
 
@@ -88,10 +88,10 @@ step over sums[B: 4], iterations: 2 {
 
 #[test]
 fn slow_values_combined_across_rollouts_match_one_rank() {
-    let alone = Alone::with_files("meeting", MEETING, &[("score.py", REWARDS)]);
+    let baseline = Baseline::with_files("meeting", MEETING, &[("score.py", REWARDS)]);
     let plans: [Plan; 2] = [("d2", &[]), ("d3", &[("roll", 1, "d2")])];
     for plan in &plans {
-        alone.holds_with(&placement(&alone.graph, plan), &format!("{plan:?}"), SMALL_SIZES);
+        baseline.assert_matches_with(&placement(&baseline.graph, plan), &format!("{plan:?}"), SMALL_SIZES);
     }
 }
 
@@ -124,17 +124,21 @@ def noted(t, completion_ids):
 
 #[test]
 fn slow_replicas_balance_tokens_and_score_responses_as_they_finish() {
-    let (scene, graph) = (Scene::new(), graph("uneven", UNEVEN));
+    let scene = Scene::new();
+    let graph = graph("uneven", UNEVEN);
     scene.write("score.py", NOTING);
-    let left = run(&scene, job(&scene, &graph, &placement(&graph, &("d4", &[]))), "run");
+    let output = run(&scene, job(&scene, &graph, &placement(&graph, &("d4", &[]))), "run");
+
     let counts = |rank| serde_json::from_str::<RankCounts>(&scene.read(&format!("run/{}", rank_counts(rank))));
     let ranks = Vec::from_iter((0..4).map(|rank| counts(rank).expect("counts")));
     for call in ["ref", "train policy"] {
         let tokens = Vec::from_iter(ranks.iter().map(|rank| rank.calls[call].tokens));
-        let (most, all) = (tokens.iter().max().expect("ranks"), tokens.iter().sum::<u64>());
-        assert!(most * 4 * 10 <= all * 11, "{call}: {tokens:?}");
+        let largest = tokens.iter().max().expect("ranks");
+        let total: u64 = tokens.iter().sum();
+        assert!(largest * 4 * 10 <= total * 11, "{call}: {tokens:?}");
     }
-    let (_, length) = left.metrics.iter().find(|(name, _)| name.ends_with("length")).expect("it is logged");
+
+    let (_, length) = output.metrics.iter().find(|(name, _)| name.ends_with("length")).expect("it is logged");
     for rank in &ranks {
         assert_eq!(rank.total().text_tokens, rank.calls["roll"].tokens);
     }
@@ -150,6 +154,7 @@ fn slow_replicas_balance_tokens_and_score_responses_as_they_finish() {
         assert!(lengths.len() == 16 && lengths.is_sorted(), "{lengths:?}");
         scored.push(lengths.iter().sum::<u64>());
     }
+
     let mut sampled = Vec::from_iter(ranks.iter().map(|rank| rank.calls["roll"].tokens));
     scored.sort_unstable();
     sampled.sort_unstable();

@@ -25,7 +25,7 @@ step over sums[B: 4], iterations: 3 {
 
 #[test]
 fn slow_replicas_with_unequal_work_give_the_numbers_of_one_rank() {
-    let alone = Alone::new("selected", SELECTED);
+    let baseline = Baseline::new("selected", SELECTED);
     let plans: [Plan; 8] = [
         ("d1", &[]),
         ("d2z2", &[]),
@@ -37,6 +37,6 @@ fn slow_replicas_with_unequal_work_give_the_numbers_of_one_rank() {
         ("d4e4c2z2", &[]),
     ];
     for plan in &plans {
-        alone.holds_with(&placement(&alone.graph, plan), &format!("{plan:?}"), SMALL_SIZES);
+        baseline.assert_matches_with(&placement(&baseline.graph, plan), &format!("{plan:?}"), SMALL_SIZES);
     }
 }

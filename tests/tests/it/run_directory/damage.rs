@@ -14,15 +14,15 @@ const FILES: [&str; 6] =
 
 #[test]
 fn damaged_state_is_never_trained_on() {
-    damage(0..24);
+    assert_damage_is_detected(0..24);
 }
 
 #[test]
 fn slow_state_damaged_in_200_ways_is_refused_or_resumes_exactly() {
-    damage(24..224);
+    assert_damage_is_detected(24..224);
 }
 
-fn damage(seeds: Range<u8>) {
+fn assert_damage_is_detected(seeds: Range<u8>) {
     let scene = Scene::new();
     // Full weights, open responses and a pool.
     let program = fs::read_to_string(root().join("tests/stored/run-format-4/program.rlhf")).expect("a program");
@@ -31,6 +31,7 @@ fn damage(seeds: Range<u8>) {
     shell(&scene, "cp -R good later; cp -R good whole");
     scene.train(&words("--resume later --iterations 3"));
     scene.train(&words("--resume whole --ranks 1"));
+
     let mut resumed = 0;
     for seed in seeds.clone() {
         shell(&scene, "rm -rf run; cp -R good run");
@@ -40,6 +41,7 @@ fn damage(seeds: Range<u8>) {
             Some(bytes) => fs::write(path, bytes).expect("a file"),
             None => fs::remove_file(path).expect("a file"),
         }
+
         let ran = scene.rlhf(&words("run --resume run --ranks 1 --threads 1"));
         if ran.code == 0 {
             assert!(weights(&scene, "run") == weights(&scene, "whole"), "seed {seed}: {name}");
@@ -49,6 +51,7 @@ fn damage(seeds: Range<u8>) {
             assert_eq!(scene.read("run/metrics.jsonl"), scene.read("good/metrics.jsonl"), "seed {seed}");
         }
     }
+
     println!("{resumed} of {} resumed", seeds.len());
     assert!(resumed < seeds.len() / 4);
 }
@@ -59,19 +62,21 @@ fn damaged(scene: &Scene, name: &str, seed: u8) -> Option<Vec<u8>> {
     let mut bytes = read("good", name);
     let mut rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
     let mut below = |limit: usize| rng.next_u64() as usize % limit;
+
     let length = bytes.len();
     // A shard begins with its header, and ends with responses and checksums.
-    let at = [below(length), below(length.min(5000)), length - 1 - below(length.min(400))][below(3)];
+    let offset = [below(length), below(length.min(5000)), length - 1 - below(length.min(400))][below(3)];
+
     match usize::from(seed) / FILES.len() {
         1 | 4 => return Some(read("later", name)),
         2 | 5 => return None,
         6 => return Some(read("good", FILES[(usize::from(seed) % FILES.len()) ^ 1])),
-        kind if kind % 4 == 0 => bytes[at] ^= 1 << below(8),
-        kind if kind % 4 == 1 => bytes.truncate(at),
-        kind if kind % 4 == 2 => bytes[at..length.min(at + 1 + below(4096))].fill(0),
+        kind if kind % 4 == 0 => bytes[offset] ^= 1 << below(8),
+        kind if kind % 4 == 1 => bytes.truncate(offset),
+        kind if kind % 4 == 2 => bytes[offset..length.min(offset + 1 + below(4096))].fill(0),
         // The JSON stays valid.
         _ => {
-            let digit = (at..length).chain(0..at).find(|at| bytes[*at].is_ascii_digit())?;
+            let digit = (offset..length).chain(0..offset).find(|offset| bytes[*offset].is_ascii_digit())?;
             bytes[digit] ^= 1;
         }
     }

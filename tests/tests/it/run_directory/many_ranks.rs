@@ -37,6 +37,7 @@ fn slow_one_rank_of_1024_opens_few_files_to_resume() {
     scene.write("sums.jsonl", &scene.read("sums.jsonl").repeat(RANKS));
     scene.write("small.rlhf", &PROGRAM.replace("1024", "2"));
     scene.train(&words("small.rlhf --out small --iterations 1"));
+
     let state = scene.path("state");
     for layout in ["d256t2p2z1", "d512t2z3"] {
         scene.train(&["p.rlhf", "--layout", layout, "--only-rank", "517", "--iterations", "1", "--out", layout]);
@@ -46,11 +47,12 @@ fn slow_one_rank_of_1024_opens_few_files_to_resume() {
         }
         let job = Job { resume: Some(state.display().to_string()), iterations: None, ..job };
         scene.write("job.json", &json!(job).to_string());
+
         let opened = opened_files(&state, || {
             let mut rank = Command::new(executable("rlhf-rank"));
             rank.args(["run", "job.json"]).current_dir(scene.path("")).stdin(Stdio::piped()).stdout(Stdio::piped());
             let mut rank = rank.spawn().expect("it starts");
-            // The end of its input would stop it.
+            // Keep standard input open: a rank stops when it closes.
             let _input = rank.stdin.take();
             let ran = ran(rank.wait_with_output().expect("it ends"));
             assert!(ran.code == 0 && ran.out.contains(r#""event":"done","iteration":2"#), "{}", ran.out);
@@ -79,9 +81,11 @@ fn write_state(scene: &Scene, job: &Job, dir: &Path) {
         }
         write_shard(Some(dir), "id", rank, tensors).expect("a shard")
     };
+
     let mut index = SaveIndex::new(dir, "id");
     index_shards(&mut index, (0..RANKS).filter_map(shard).collect()).expect("a table");
     assert_eq!(index.files.len(), RANKS + 1);
+
     let mut state: Value = serde_json::from_str(&scene.read("small/resume-state/state.json")).expect("JSON");
     state["shards"] = (0..RANKS).collect();
     index.write("state.json", &state.to_string()).and_then(|()| index.finish()).expect("an index");
@@ -91,6 +95,7 @@ fn opened_files(dir: &Path, work: impl FnOnce()) -> BTreeSet<String> {
     let watch = inotify::init(inotify::CreateFlags::NONBLOCK).expect("inotify");
     inotify::add_watch(&watch, dir, inotify::WatchFlags::OPEN).expect("a watch");
     work();
+
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut events = inotify::Reader::new(&watch, &mut buffer);
     let mut names = BTreeSet::new();

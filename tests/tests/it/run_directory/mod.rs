@@ -49,8 +49,8 @@ fn shell(scene: &Scene, line: &str) {
 
 #[track_caller]
 fn assert_says(ran: &Ran, code: i32, text: &str) {
-    let said = Vec::from_iter(ran.err.split_whitespace().filter(|word| *word != "│")).join(" ");
-    assert!(ran.code == code && said.contains(text), "{text}: {} {said}", ran.code);
+    let stderr = Vec::from_iter(ran.err.split_whitespace().filter(|word| *word != "│")).join(" ");
+    assert!(ran.code == code && stderr.contains(text), "{text}: {} {stderr}", ran.code);
 }
 
 fn weights(scene: &Scene, run: &str) -> Vec<u8> {

@@ -19,6 +19,7 @@ fn manifest_lists_local_code_and_resume_reports_changes() {
         scene.write(name, "x = 1\n");
     }
     scene.train(&words("p.rlhf --out run --iterations 3"));
+
     let manifest: Value = serde_json::from_str(&scene.read("run/manifest.json")).expect("JSON");
     let inputs = manifest["inputs"].as_array().expect("a list").iter();
     let inputs = Vec::from_iter(inputs.map(|input| ["sha256", "path"].map(|key| input[key].as_str().expect("a text"))));
@@ -30,8 +31,10 @@ fn manifest_lists_local_code_and_resume_reports_changes() {
 
     shell(&scene, "echo | tee -a far/hidden.py scale.py unused.py model/tokenizer_config.json");
     scene.train(&words("--resume run"));
-    let found = RunDir::new(scene.path("run")).diagnostics();
-    let changed = found.iter().filter_map(|d| d.message.strip_suffix(" has changed since the run read it"));
+    let diagnostics = RunDir::new(scene.path("run")).diagnostics();
+    let changed = diagnostics
+        .iter()
+        .filter_map(|diagnostic| diagnostic.message.strip_suffix(" has changed since the run read it"));
     assert_eq!(
         Vec::from_iter(changed),
         ["`far/hidden.py`", "`scale.py`", "the configuration or tokenizer of `./model`"]
@@ -48,6 +51,7 @@ fn runs_with_different_inputs_are_not_aggregated() {
         assert_says(&scene.rlhf(&words("sweep p.rlhf --seeds 2 --out s")), 2, &format!("`{name}` has changed since"));
         shell(&scene, &format!("cp original {file}"));
     }
+
     for (seed, is_same) in [("1", true), ("2", false)] {
         scene.train(&["p.rlhf", "--seed", seed, "--out", seed]);
         scene.rlhf(&["report", "s/seed-0", seed]);
@@ -70,8 +74,14 @@ fn warnings_are_stored_and_shown_escaped_at_the_top_of_reports() {
     let scene = scene("raise ValueError('<script>')");
     scene.write("p.rlhf", &PROGRAM.replace("workers: 1", "workers: 1, timeout: 99, otherwise: 0"));
     assert_eq!(scene.rlhf(&words("sweep p.rlhf --seeds 1 --threads 1 --quiet --out s")).code, 0);
-    let found = RunDir::new(scene.path("s/seed-0")).diagnostics();
-    assert!(found.iter().any(|d| d.code == "R403" && d.iteration == 2 && d.line == Some(5)), "{found:?}");
+    let diagnostics = RunDir::new(scene.path("s/seed-0")).diagnostics();
+    assert!(
+        diagnostics
+            .iter()
+            .any(|diagnostic| diagnostic.code == "R403" && diagnostic.iteration == 2 && diagnostic.line == Some(5)),
+        "{diagnostics:?}"
+    );
+
     scene.rlhf(&words("report s/seed-0"));
     for page in ["s/report.html", "s/seed-0/report.html"].map(|name| scene.read(name)) {
         let (top, _) = page.split_once("<svg").expect("a curve");
@@ -83,10 +93,12 @@ fn warnings_are_stored_and_shown_escaped_at_the_top_of_reports() {
 fn slow_check_reports_untried_rewards_and_waits_for_slow_imports() {
     let scene = scene("pass");
     assert_says(&scene.rlhf(&words("check p.rlhf")), 0, "`own` was not tried, since it gets no column");
+
     let with_answers = PROGRAM.replace(": text", ": text, answer: text").replace("roll.text", "roll.text, answer");
     scene.write("p.rlhf", &with_answers);
     scene.write("score.py", "import time\ntime.sleep(11)\nimport absent\ndef score(t, answer): return 1\n");
     assert_says(&scene.rlhf(&words("check p.rlhf")), 1, "No module named 'absent'");
+
     scene.write("score.py", "import time\ndef score(t, answer): time.sleep(99)\n");
     assert_says(&scene.rlhf(&words("check p.rlhf")), 0, "`own` was not tried: a call took longer");
 }

@@ -17,12 +17,14 @@ fn final_save_waits_for_disk_space_until_the_timeout() {
     scene.write("full.c", FULL_DISK);
     scene.train(&words("p.rlhf --ranks 2 --out whole"));
     shell(&scene, "cc -shared -fPIC full.c -o full.so; rm full");
+
     let mut command = scene.command(&words("run p.rlhf --ranks 2 --threads 1 --out run --iterations 3 --patience 60"));
     let mut run = command.env("LD_PRELOAD", scene.path("full.so")).stderr(Stdio::piped()).spawn().expect("it starts");
     let mut lines = BufReader::new(run.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
     assert!(lines.any(|line| line.contains("still in memory")));
     shell(&scene, "rm full");
     assert!(run.wait().expect("it ends").success());
+
     scene.train(&words("--resume run"));
     assert!(weights(&scene, "run") == weights(&scene, "whole"));
 
@@ -37,8 +39,11 @@ fn low_disk_space_warns_before_training() {
     scene.write("p.rlhf", &PROGRAM.replace("iterations: 4", "iterations: 1000000000"));
     for (keep, is_warned) in [("1000000000", true), ("3", false)] {
         scene.rlhf(&["run", "p.rlhf", "--threads", "1", "--keep", keep, "--out", keep]);
-        let found = rlhf_driver::RunDir::new(scene.path(keep)).diagnostics();
-        assert_eq!(found.iter().any(|d| d.iteration == 0 && d.message.contains("disk space")), is_warned);
+        let diagnostics = rlhf_driver::RunDir::new(scene.path(keep)).diagnostics();
+        assert_eq!(
+            diagnostics.iter().any(|diagnostic| diagnostic.iteration == 0 && diagnostic.message.contains("disk space")),
+            is_warned
+        );
     }
 }
 
@@ -49,10 +54,12 @@ fn newer_checkpoint_survives_a_restart_from_an_older_state() {
     shell(&scene, "cp -R run/resume-state first");
     scene.train(&words("--resume run --iterations 3"));
     let third = weights(&scene, "run");
+
     shell(&scene, "rm -r run/resume-state; mv first run/resume-state");
     assert_says(&scene.train(&words("--resume run --iterations 2")), 0, "kept in run/checkpoint-3");
     assert!(weights(&scene, "run/checkpoint-3") == third && weights(&scene, "run") != third);
     assert_eq!(["run", "run/checkpoint-3"].map(|run| scene.metrics(run, "step").len()), [2, 3]);
+
     scene.train(&words("--resume run --iterations 3"));
     assert!(weights(&scene, "run") == third && !scene.exists("run/checkpoint-3"));
 
@@ -83,10 +90,12 @@ fn lease_allows_one_writer_without_a_shared_file_lock() {
     let command = words("run p.rlhf --threads 1 --json --out run --continue");
     let mut first = scene.start(&command);
     first.wait_for(|line| line.contains(r#""event":"iteration","iteration":2"#));
+
     // Another machine has a lock of its own.
     shell(&scene, "rm run/.lock");
     assert_says(&scene.rlhf(&command), 2, "is still running on");
-    // It has taken the directory over, as it does when the lease has expired.
+
+    // Simulate a takeover by that machine, as after an expired lease.
     shell(&scene, "echo other > new; mv new run/.owner; cp run/manifest.json before.json; rm hold");
     assert_says(&first.end(), 1, "another run has taken over");
     assert!(scene.metrics("run", "step").len() == 2 && !scene.exists("run/policy"));

@@ -12,18 +12,18 @@ use tempfile::TempDir;
 
 use super::serve;
 
-/// What is wrong with it.
+/// The fault that the server simulates.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Flaw {
     #[default]
     None,
-    /// It has no such folder.
+    /// The server cannot see the folder of the weights.
     Blind,
-    /// It has this one under every path.
+    /// The server loads this checkpoint, whatever path it is given.
     Reads(PathBuf),
-    /// It loads the first version, and then only says so.
+    /// The server loads the first version, and only pretends to load later ones.
     KeepsFirst,
-    /// It has its first weights again after so many responses.
+    /// The server reverts to its initial weights after this many responses.
     Restarts(usize),
     /// A restart after so many responses, during which the server is unavailable.
     Crashes(usize),
@@ -37,7 +37,7 @@ pub enum Flaw {
     NoAdminKey,
     /// Responses end after two tokens, as at a stop string or an end token that the run does not have.
     StopsEarly,
-    /// Its log-probabilities are those before the temperature.
+    /// Log-probabilities ignore the temperature.
     RawLogprobs,
     Hangs,
     /// Every response is refused once.
@@ -45,8 +45,8 @@ pub enum Flaw {
 }
 
 pub struct State {
-    first: PathBuf,
-    /// A copy of what it has loaded: a model cannot pass between threads.
+    initial_checkpoint: PathBuf,
+    /// A copy of the loaded checkpoint, since a model cannot be sent between threads.
     weights: TempDir,
     version: String,
     flaw: Flaw,
@@ -59,10 +59,10 @@ pub struct State {
     pub prompts: Vec<(f64, Vec<u32>)>,
 }
 
-/// Gives its address and what it knows.
+/// Starts a server, and returns its URL and its state.
 pub fn start(checkpoint: &Path, flaw: Flaw) -> (String, Arc<Mutex<State>>) {
     let state = Arc::new(Mutex::new(State {
-        first: checkpoint.into(),
+        initial_checkpoint: checkpoint.into(),
         weights: copied(checkpoint),
         version: "default".into(),
         flaw,
@@ -91,15 +91,18 @@ impl State {
             |status, message: &str| Reply::Raw(status, "", json!({ "error": { "message": message } }).to_string());
         let context = if let Flaw::Context(tokens) = self.flaw { tokens } else { 1 << 20 };
         let length = |list: &Value| list.as_array().map_or(0, Vec::len);
-        let asked = body["max_tokens"].as_u64().or(body["sampling_params"]["max_new_tokens"].as_u64());
-        let total = length(&body["prompt"]) + length(&body["input_ids"]) + asked.unwrap_or(0) as usize;
+        let max_tokens = body["max_tokens"].as_u64().or(body["sampling_params"]["max_new_tokens"].as_u64());
+        let total_tokens = length(&body["prompt"]) + length(&body["input_ids"]) + max_tokens.unwrap_or(0) as usize;
+
         if self.flaw == Flaw::Crashes(self.responses) {
-            (self.weights, self.version, self.flaw) = (copied(&self.first), "default".into(), Flaw::Starting(3));
+            self.restart();
+            self.flaw = Flaw::Starting(3);
         }
         if let Flaw::Starting(left @ 1..) = &mut self.flaw {
             *left -= 1;
             return refusal(503, "starting");
         }
+
         match request.path.as_str() {
             "/continue_generation" | "/update_weights_from_disk" if self.flaw == Flaw::NoAdminKey => {
                 refusal(403, "no admin key")
@@ -114,7 +117,7 @@ impl State {
                 Reply::Json(json!({ "success": true }))
             }
             "/v1/load_lora_adapter" => refusal(404, "Not Found"),
-            _ if total > context || length(&body["input_ids"]) > context - 6 => refusal(400, "too long"),
+            _ if total_tokens > context || length(&body["input_ids"]) > context - 6 => refusal(400, "too long"),
             _ if length(&body["stop"]) > 4 || body["temperature"].as_f64() > Some(2.0) => refusal(400, "invalid"),
             "/pause" | "/resume" => {
                 self.is_paused = request.path == "/pause";
@@ -133,8 +136,8 @@ impl State {
                 Reply::Raw(503, "", "busy".into())
             }
             "/v1/completions" if body["return_token_ids"] == true && body["logprobs"].is_u64() => {
-                let drawn = self.draw(&body["prompt"], &body, ["max_tokens", "min_tokens", "seed"]);
-                let (ids, logp): (Vec<u32>, Vec<f64>) = drawn.into_iter().unzip();
+                let sampled = self.sample(&body["prompt"], &body, ["max_tokens", "min_tokens", "seed"]);
+                let (ids, logp): (Vec<u32>, Vec<f64>) = sampled.into_iter().unzip();
                 let versions =
                     (body["return_weight_versions"] == true).then(|| json!([{ "version": self.answering_version() }]));
                 Reply::Json(
@@ -142,18 +145,23 @@ impl State {
                 )
             }
             "/generate" if body["return_logprob"] == true => {
-                let drawn = self.draw(
+                let sampled = self.sample(
                     &body["input_ids"],
                     &body["sampling_params"],
                     ["max_new_tokens", "min_new_tokens", "sampling_seed"],
                 );
-                let entries: Vec<Value> = drawn.iter().map(|(id, logp)| json!([logp, id, null])).collect();
+                let entries: Vec<Value> = sampled.iter().map(|(id, logp)| json!([logp, id, null])).collect();
                 Reply::Json(
                     json!({ "meta_info": { "output_token_logprobs": entries, "weight_version": self.answering_version() } }),
                 )
             }
             _ => Reply::Raw(404, "", json!({ "detail": "Not Found" }).to_string()),
         }
+    }
+
+    fn restart(&mut self) {
+        self.weights = copied(&self.initial_checkpoint);
+        self.version = "default".into();
     }
 
     fn answering_version(&self) -> &str {
@@ -166,6 +174,7 @@ impl State {
         let name = path.file_name().unwrap().to_string_lossy();
         self.loaded.push(name.split_once('-').unwrap().1.into());
         self.version = version.into();
+
         match &self.flaw {
             Flaw::Blind => {
                 return Reply::Raw(
@@ -181,52 +190,57 @@ impl State {
         Reply::Raw(200, "", String::new())
     }
 
-    /// It knows no stop strings, having no tokenizer.
-    fn draw(&mut self, prompt: &Value, settings: &Value, names: [&str; 3]) -> Vec<(u32, f64)> {
+    /// Samples tokens and their log-probabilities, ignoring stop strings. `names` are the keys of the limits and the seed.
+    fn sample(&mut self, prompt: &Value, settings: &Value, names: [&str; 3]) -> Vec<(u32, f64)> {
         tch::set_num_threads(1);
         self.responses += 1;
         if self.flaw == Flaw::Restarts(self.responses) {
-            (self.weights, self.version) = (copied(&self.first), "default".into());
+            self.restart();
         }
-        let [most, least, mut random] = names.map(|name| settings[name].as_u64().unwrap());
-        let [mut ids, ends]: [Vec<u32>; 2] =
+
+        let [max_tokens, min_tokens, mut random] = names.map(|name| settings[name].as_u64().unwrap());
+        let [mut ids, stop_ids]: [Vec<u32>; 2] =
             [prompt, &settings["stop_token_ids"]].map(|ids| serde_json::from_value(ids.clone()).unwrap());
-        let (temperature, mut drawn) = (settings["temperature"].as_f64().unwrap(), vec![]);
+        let temperature = settings["temperature"].as_f64().unwrap();
+        let mut sampled = vec![];
         let model = Model::load(self.weights.path(), Dtype::F32).unwrap();
         if settings["logit_bias"].as_object().is_none_or(|banned| banned.is_empty()) {
             self.prompts.push((temperature, ids.clone()));
         }
-        let most = if self.flaw == Flaw::StopsEarly { most.min(2) } else { most };
-        while drawn.len() < most as usize {
+
+        let max_tokens = if self.flaw == Flaw::StopsEarly { max_tokens.min(2) } else { max_tokens };
+        while sampled.len() < max_tokens as usize {
             let mut logits = model.forward_logits(&ids).get(-1).to_kind(Kind::Double);
             let biased = settings["logit_bias"].as_object().into_iter().flatten().map(|(id, _)| id.parse().unwrap());
-            for id in ends.iter().copied().filter(|_| drawn.len() < least as usize).chain(biased) {
+            for id in stop_ids.iter().copied().filter(|_| sampled.len() < min_tokens as usize).chain(biased) {
                 let _ = logits.get(id.into()).fill_(-1e3);
             }
             let unfiltered = logits.copy();
             if let Some(k) = settings["top_k"].as_i64().filter(|k| *k > 0) {
                 logits = logits.masked_fill(&logits.lt_tensor(&logits.topk(k, 0, true, true).0.get(-1)), -1e3);
             }
+
             let logp = |logits: &tch::Tensor, temperature: f64| {
                 Vec::<f64>::try_from((logits / temperature).log_softmax(0, Kind::Double)).unwrap()
             };
             let weights: Vec<f64> = logp(&logits, temperature.max(1e-6)).iter().map(|x| x.exp()).collect();
             random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            let mut left = (random >> 11) as f64 / (1u64 << 53) as f64 * weights.iter().sum::<f64>();
+            let mut remaining_mass = (random >> 11) as f64 / (1u64 << 53) as f64 * weights.iter().sum::<f64>();
             let token = weights.iter().position(|weight| {
-                left -= weight;
-                left < 0.0
+                remaining_mass -= weight;
+                remaining_mass < 0.0
             });
             let token = token.unwrap();
+
             let is_raw = self.flaw == Flaw::RawLogprobs || temperature == 0.0;
             // vLLM reports the truncated distribution, and SGLang the one before its filters.
             let reported = if names[0] == "max_tokens" { &logits } else { &unfiltered };
-            drawn.push((token as u32, logp(reported, if is_raw { 1.0 } else { temperature })[token]));
+            sampled.push((token as u32, logp(reported, if is_raw { 1.0 } else { temperature })[token]));
             ids.push(token as u32);
-            if ends.contains(&(token as u32)) {
+            if stop_ids.contains(&(token as u32)) {
                 break;
             }
         }
-        drawn
+        sampled
     }
 }

@@ -25,7 +25,7 @@ step over sums[B: 2], iterations: 16 {
 const KINDS: [&str; 2] = ["vllm", "sglang"];
 
 /// Writes `p.rlhf` with these further arguments of `generate`.
-fn write(scene: &Scene, program: &str, options: &str) {
+fn write_program(scene: &Scene, program: &str, options: &str) {
     scene.write("p.rlhf", &program.replace(" OPTIONS", options));
 }
 
@@ -37,11 +37,12 @@ fn mean(values: &[f64]) -> f64 {
 fn slow_grpo_learns_through_an_engine_as_it_does_without_one() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::None);
+
     // Of each quarter of the run, the mean over five seeds and its variance.
-    let [own, served] = [false, true].map(|is_served| {
+    let [built_in, served] = [false, true].map(|is_served| {
         let curves = (0..5).map(|seed| {
             let engine = format!(", engine: {}(\"{url}\")", KINDS[seed % 2]);
-            write(&scene, GRPO, if is_served { &engine } else { "" });
+            write_program(&scene, GRPO, if is_served { &engine } else { "" });
             let out = format!("{is_served}-{seed}");
             let ran = run(&scene, &["p.rlhf", "--seed", &seed.to_string(), "--out", &out]);
             assert!(ran.code == 0 && !ran.err.contains("R404"), "{}", ran.err);
@@ -50,14 +51,15 @@ fn slow_grpo_learns_through_an_engine_as_it_does_without_one() {
         });
         let curves: Vec<Vec<f64>> = curves.collect();
         [0, 1, 2, 3].map(|quarter| {
-            let all: Vec<f64> = curves.iter().map(|curve| curve[quarter]).collect();
-            (mean(&all), all.iter().map(|x| (x - mean(&all)).powi(2)).sum::<f64>() / 20.0)
+            let rewards: Vec<f64> = curves.iter().map(|curve| curve[quarter]).collect();
+            (mean(&rewards), rewards.iter().map(|x| (x - mean(&rewards)).powi(2)).sum::<f64>() / 20.0)
         })
     });
-    println!("own {own:.4?}\nserved {served:.4?}");
+
+    println!("own {built_in:.4?}\nserved {served:.4?}");
     assert!(served[3].0 > served[0].0 + 0.4, "{served:?}");
-    for ((a, of_a), (b, of_b)) in own.iter().zip(served) {
-        assert!((a - b).abs() <= 3.0 * (of_a + of_b).sqrt(), "{own:?} {served:?}");
+    for ((a, variance_a), (b, variance_b)) in built_in.iter().zip(served) {
+        assert!((a - b).abs() <= 3.0 * (variance_a + variance_b).sqrt(), "{built_in:?} {served:?}");
     }
 }
 
@@ -65,7 +67,7 @@ fn slow_grpo_learns_through_an_engine_as_it_does_without_one() {
 fn slow_engine_faults_are_diagnosed() {
     let scene = Scene::new();
     Checkpoint::new(8).write(&scene.path("other"));
-    for (flaw, says) in [
+    for (flaw, message) in [
         (Flaw::Blind, "cannot load the folder"),
         (Flaw::Reads(scene.path("other")), "different weights from `policy-0`"),
         (Flaw::KeepsFirst, "stale version: it answers as `policy-0` did, not as `policy-1`"),
@@ -79,9 +81,9 @@ fn slow_engine_faults_are_diagnosed() {
         for kind in KINDS {
             let (url, _) = start(&scene.path("model"), flaw.clone());
             let timeout = if flaw == Flaw::Hangs { 0.2 } else { 600.0 };
-            write(&scene, GRPO, &format!(", engine: {kind}(\"{url}\", timeout: {timeout}, token: \"KEY\")"));
+            write_program(&scene, GRPO, &format!(", engine: {kind}(\"{url}\", timeout: {timeout}, token: \"KEY\")"));
             let code = if matches!(flaw, Flaw::Context(_)) { "M119" } else { "R408" };
-            assert_says(&run(&scene, &["p.rlhf"]), 1, &[code, says]);
+            assert_says(&run(&scene, &["p.rlhf"]), 1, &[code, message]);
         }
     }
 }
@@ -90,16 +92,17 @@ fn slow_engine_faults_are_diagnosed() {
 fn slow_stale_engine_samples_are_independent_of_plans_retries_and_resuming() {
     let scene = Scene::new();
     let program = GRPO.replace("iterations: 16", "iterations: 4").replace("1e-2)", "1e-3), lora: { rank: 2 }");
-    let rewards = |flaw: Flaw, out: &str, starts: &[&[&str]]| {
+    let run_and_read_responses = |flaw: Flaw, out: &str, launches: &[&[&str]]| {
         let (url, state) = start(&scene.path("model"), flaw);
-        write(&scene, &program, &format!(", stale: 1, stop: \"e\", engine: vllm(\"{url}\")"));
-        for words in starts {
+        write_program(&scene, &program, &format!(", stale: 1, stop: \"e\", engine: vllm(\"{url}\")"));
+        for words in launches {
             assert_says(
                 &run(&scene, &[&["p.rlhf", "--continue", "--out", out], *words].concat()),
                 0,
                 &["every version is sent as merged weights"],
             );
         }
+
         let names = std::fs::read_dir(scene.path(out)).unwrap().flatten().map(|entry| entry.file_name());
         assert!(!names.into_iter().any(|name| name.to_string_lossy().starts_with("engine")), "the folders are gone");
         assert_eq!(state.lock().unwrap().loaded, ["policy-0", "policy-1", "policy-2"]);
@@ -110,13 +113,15 @@ fn slow_stale_engine_samples_are_independent_of_plans_retries_and_resuming() {
                 .map(|line| line["response"].as_str().unwrap().to_string()),
         )
     };
-    let whole = rewards(Flaw::None, "whole", &[&[]]);
-    let apart = curve(&scene, "whole", "apart");
-    assert!(apart[0] < 1e-5 && apart[1] > 1e-4, "the second rollout is one version late: {apart:?}");
+
+    let whole = run_and_read_responses(Flaw::None, "whole", &[&[]]);
+    let gaps = curve(&scene, "whole", "apart");
+    assert!(gaps[0] < 1e-5 && gaps[1] > 1e-4, "the second rollout is one version late: {gaps:?}");
+
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 3) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(1, 3) { tp: 2 }\n}\n");
-    assert_eq!(rewards(Flaw::None, "cut", &[&["--iterations", "2"], &[]]), whole);
-    assert_eq!(rewards(Flaw::Busy, "busy", &[&["--layout", "d2z3"]]), whole);
-    assert_eq!(rewards(Flaw::None, "apart", &[&["--plan", "apart.rlhf"]]), whole);
+    assert_eq!(run_and_read_responses(Flaw::None, "cut", &[&["--iterations", "2"], &[]]), whole);
+    assert_eq!(run_and_read_responses(Flaw::Busy, "busy", &[&["--layout", "d2z3"]]), whole);
+    assert_eq!(run_and_read_responses(Flaw::None, "apart", &[&["--plan", "apart.rlhf"]]), whole);
 }
 
 #[test]
@@ -128,6 +133,7 @@ fn engine_samples_multi_turn_episodes() {
     model.config["eos_token_id"] = (0..100).chain([257]).collect();
     model.write(&scene.path("model"));
     std::fs::remove_file(scene.path("model/generation_config.json")).unwrap();
+
     let program = GRPO
         .replace(
             "model policy",
@@ -137,7 +143,8 @@ fn engine_samples_multi_turn_episodes() {
         .replace("T: ..3", "T: ..12")
         .replace("mean(r)", "mean(roll.reward), turns: mean(roll.turns)");
     let (url, _) = start(&scene.path("model"), Flaw::None);
-    write(&scene, &program, &format!(", with: game(), engine: sglang(\"{url}\", workers: 3)"));
+    write_program(&scene, &program, &format!(", with: game(), engine: sglang(\"{url}\", workers: 3)"));
+
     for layout in ["d1", "d2"] {
         assert_says(&run(&scene, &["p.rlhf", "--out", layout, "--layout", layout]), 0, &[]);
         assert!(curve(&scene, layout, "turns").iter().all(|turns| *turns > 2.0));
@@ -151,10 +158,10 @@ fn engine_samples_multi_turn_episodes() {
 
 /// Runs two iterations with these arguments of `generate`, and returns the responses. Sampling and training must agree.
 fn responses(scene: &Scene, options: &str, out: &str, flags: &[&str]) -> Vec<String> {
-    write(scene, &GRPO.replace("T: ..3", "T: ..6"), options);
+    write_program(scene, &GRPO.replace("T: ..3", "T: ..6"), options);
     assert_says(&run(scene, &[&["p.rlhf", "--iterations", "2", "--out", out], flags].concat()), 0, &[]);
-    let apart = curve(scene, out, "apart");
-    assert!(apart.iter().all(|x| *x < 1e-5), "{options}: {apart:?}");
+    let gaps = curve(scene, out, "apart");
+    assert!(gaps.iter().all(|x| *x < 1e-5), "{options}: {gaps:?}");
     let samples = scene.lines(&format!("{out}/samples.jsonl"));
     samples.iter().map(|line| line["response"].as_str().unwrap().into()).collect()
 }
@@ -168,14 +175,14 @@ fn slow_engine_restart_or_late_start_keeps_the_samples() {
         (Flaw::Crashes(24), "vllm", "t2"),
         (Flaw::Crashes(24), "sglang", "d2z3"),
     ];
-    let all = flaws.map(|(flaw, kind, layout)| {
+    let runs = flaws.map(|(flaw, kind, layout)| {
         let loads = 2 + usize::from(matches!(flaw, Flaw::Crashes(_)));
         let (url, state) = start(&scene.path("model"), flaw);
         let responses = responses(&scene, &format!(", engine: {kind}(\"{url}\")"), layout, &["--layout", layout]);
         assert_eq!(state.lock().unwrap().loaded.len(), loads);
         responses
     });
-    assert!(all.iter().all(|own| *own == all[0]), "{all:?}");
+    assert!(runs.iter().all(|texts| *texts == runs[0]), "{runs:?}");
 }
 
 #[test]
@@ -183,6 +190,7 @@ fn servers_share_a_call_by_whole_groups() {
     let scene = Scene::new();
     let [(a, first), (b, second)] = [(); 2].map(|()| start(&scene.path("model"), Flaw::None));
     let shared = responses(&scene, &format!(", engine: vllm([\"{a}\", \"{b}\"], workers: 3)"), "two", &[]);
+
     for server in [first, second] {
         // Each iteration gives it one group. Probes have other temperatures.
         let mut prompts = server.lock().unwrap().prompts.clone();
@@ -191,6 +199,7 @@ fn servers_share_a_call_by_whole_groups() {
         assert!(prompts.chunks(8).all(|group| group.iter().all(|prompt| *prompt == group[0])));
     }
     assert_eq!(responses(&scene, &format!(", engine: vllm(\"{a}\")"), "one", &[]), shared);
+
     let (moved, state) = start(&scene.path("model"), Flaw::None);
     assert_says(&rlhf(&scene, &["run", "--resume", "one", "--iterations", "3"], &[("RLHF_SERVERS", &moved)]), 0, &[]);
     assert_eq!(state.lock().unwrap().loaded, ["policy-2"]);
@@ -200,7 +209,7 @@ fn servers_share_a_call_by_whole_groups() {
 fn slow_importance_ratio_starts_at_one_with_any_engine_options() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::StopsEarly);
-    for (at, (kind, options)) in [
+    for (index, (kind, options)) in [
         ("vllm", "top_k: 5"),
         ("sglang", "top_k: 5"),
         ("sglang", "top_k: 5, renormalize: true"),
@@ -211,7 +220,7 @@ fn slow_importance_ratio_starts_at_one_with_any_engine_options() {
     .enumerate()
     {
         let options = format!(", {options}, engine: {kind}(\"{url}\")");
-        let texts = responses(&scene, &options, &at.to_string(), &["--layout", ["d2", "d1"][at % 2]]);
+        let texts = responses(&scene, &options, &index.to_string(), &["--layout", ["d2", "d1"][index % 2]]);
         assert!(texts.iter().any(|text| text.chars().count() == 6), "{texts:?}");
     }
 }
@@ -220,7 +229,7 @@ fn slow_importance_ratio_starts_at_one_with_any_engine_options() {
 fn missing_admin_key_is_named_before_any_weights_are_sent() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::NoAdminKey);
-    write(&scene, GRPO, &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"));
+    write_program(&scene, GRPO, &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"));
     assert_says(&run(&scene, &["p.rlhf"]), 1, &["R408", "continue_generation", "--admin-api-key"]);
     assert_says(&rlhf(&scene, &["check", "p.rlhf"], &[]), 0, &["sglang.launch_server", "--admin-api-key \"${KEY:?}\""]);
 }
@@ -231,6 +240,7 @@ fn weight_sync_appears_in_metrics_and_the_forecast() {
     let (url, _) = start(&scene.path("model"), Flaw::None);
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(1, 2) { dp: 1 }\n}\n");
     responses(&scene, &format!(", engine: vllm(\"{url}\")"), "run", &["--plan", "apart.rlhf"]);
+
     let forecast: serde_json::Value = serde_json::from_str(&scene.read("run/forecast.json")).unwrap();
     let bytes = forecast["host"]["weight_sync"]["bytes"].as_u64().unwrap();
     for line in scene.metrics("run", "step") {
@@ -246,7 +256,7 @@ fn calls_that_share_a_server_begin_at_the_same_device() {
     let second = format!(
         "  other = generate(policy, chat(question){engine})[H: 2, U: ..5]\n  log other: mean(len(other, U))\n  train policy"
     );
-    write(&scene, &GRPO.replace("  train policy", &second), engine);
+    write_program(&scene, &GRPO.replace("  train policy", &second), engine);
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(0, 1) { dp: 1 }\n  other on gpus(1, 2) { dp: 1 }\n}\n");
     assert_says(&rlhf(&scene, &["plan", "p.rlhf", "--plan", "apart.rlhf"], &[]), 1, &["R408", "share a server"]);
     assert_says(&rlhf(&scene, &["plan", "p.rlhf", "--on", "1x8:h100-80g", "--output", "best.rlhf"], &[]), 0, &[]);
@@ -256,6 +266,6 @@ fn calls_that_share_a_server_begin_at_the_same_device() {
 #[test]
 fn invalid_engine_port_is_refused() {
     let scene = Scene::new();
-    write(&scene, GRPO, ", engine: vllm(\"http://localhost:99999\")");
+    write_program(&scene, GRPO, ", engine: vllm(\"http://localhost:99999\")");
     assert_says(&rlhf(&scene, &["check", "p.rlhf"], &[]), 1, &["65535"]);
 }

@@ -52,25 +52,27 @@ pub struct Hub {
     pub commits: Vec<String>,
     /// Files of an earlier upload.
     earlier: Vec<&'static str>,
-    /// The end of a path, and what requests to it get.
-    trouble: Option<(&'static str, Reply)>,
+    /// An injected failure: a path suffix, and the reply to requests that match it.
+    failure: Option<(&'static str, Reply)>,
 }
 
 impl Hub {
     fn answer(&mut self, request: &Request, url: &str) -> Reply {
-        let (path, body) = (request.path.as_str(), request.json());
+        let path = request.path.as_str();
+        let body = request.json();
         if let Some(digest) = path.strip_prefix("/store/") {
             self.stored.insert(digest.into(), request.body.clone());
             return Reply::Json(json!({}));
         }
-        match &self.trouble {
+        match &self.failure {
             Some((end, reply)) if path.ends_with(end) => return reply.clone(),
             _ if request.headers.get("authorization") != Some(&format!("Bearer {SECRET}")) => {
                 return Reply::Raw(401, "", "{}".into());
             }
             _ => {}
         }
-        let each = |name: &str, of: &dyn Fn(&Value) -> Value| json!({ name: Vec::from_iter(body[name].as_array().unwrap().iter().map(of)) });
+
+        let map_list = |name: &str, convert: &dyn Fn(&Value) -> Value| json!({ name: Vec::from_iter(body[name].as_array().unwrap().iter().map(convert)) });
         Reply::Json(match path {
             "/api/repos/create" => {
                 self.created.push(body.clone());
@@ -81,11 +83,11 @@ impl Hub {
                 let file = |path| json!({ "type": "file", "path": path, "size": 1, "oid": "0" });
                 self.earlier.iter().map(file).collect()
             }
-            "/api/models/me/tiny/preupload/main" => each("files", &|file| {
+            "/api/models/me/tiny/preupload/main" => map_list("files", &|file| {
                 let is_large = file["path"].as_str().unwrap().ends_with(".safetensors");
                 json!({ "path": file["path"], "uploadMode": if is_large { "lfs" } else { "regular" }, "shouldIgnore": false })
             }),
-            "/me/tiny.git/info/lfs/objects/batch" => each("objects", &|file| {
+            "/me/tiny.git/info/lfs/objects/batch" => map_list("objects", &|file| {
                 let href = format!("{url}/store/{}", file["oid"].as_str().unwrap());
                 json!({ "oid": file["oid"], "size": file["size"], "actions": { "upload": { "href": href } } })
             }),
@@ -98,13 +100,16 @@ impl Hub {
     }
 }
 
-/// A hub, and `rlhf WORDS` with a token for it.
-pub fn hub(scene: &Scene, trouble: Option<(&'static str, Reply)>) -> (Arc<Mutex<Hub>>, impl Fn(&[&str]) -> Ran) {
-    let seconds = if matches!(trouble, Some((_, Reply::Silence))) { "0.5" } else { "300" };
-    let (hub, own) = (Arc::new(Mutex::new(Hub { trouble, ..Hub::default() })), Arc::new(OnceLock::<String>::new()));
-    let (shared, address) = (hub.clone(), own.clone());
+/// Starts a mock hub. Returns its state, and a function that runs `rlhf` against it with a token.
+pub fn hub(scene: &Scene, failure: Option<(&'static str, Reply)>) -> (Arc<Mutex<Hub>>, impl Fn(&[&str]) -> Ran) {
+    let seconds = if matches!(failure, Some((_, Reply::Silence))) { "0.5" } else { "300" };
+    let hub = Arc::new(Mutex::new(Hub { failure, ..Hub::default() }));
+    let url_cell = Arc::new(OnceLock::<String>::new());
+    let shared = hub.clone();
+    let address = url_cell.clone();
     let url = serve(move |request| shared.lock().unwrap().answer(request, address.wait()));
-    own.get_or_init(|| url.clone());
+    url_cell.get_or_init(|| url.clone());
+
     scene.write("p.rlhf", SFT);
     let rlhf = move |words: &[&str]| {
         let variables =
@@ -124,17 +129,19 @@ fn slow_push_uploads_a_loadable_model_with_its_card() {
     let hub = hub.lock().unwrap();
     assert!(hub.created[0]["private"] == true || hub.created[0]["visibility"] == "private", "{:?}", hub.created);
     assert!(hub.commits.len() >= 2, "a save, and the end");
+
     scene.write("commit", hub.commits.last().unwrap());
     scene.write("arrived/README.md", "");
     hub.stored.iter().for_each(|(digest, bytes)| std::fs::write(scene.path(digest), bytes).unwrap());
     let python = std::env::var("RLHF_PYTHON").expect("./test names a Python with transformers");
-    let read = Command::new(python)
+    let output = Command::new(python)
         .args(["-c", READER])
         .current_dir(scene.path(""))
         .env("HF_HUB_OFFLINE", "1")
         .output()
         .unwrap();
-    assert!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     let card = scene.read("arrived/README.md");
     assert_eq!(card, scene.read("run/policy/README.md"));
     for part in [
@@ -154,6 +161,7 @@ fn push_replaces_earlier_weights_in_one_commit() {
     let scene = Scene::new();
     let (hub, rlhf) = hub(&scene, None);
     assert_says(&rlhf(&RUN[..6]), 0, &[]);
+
     let shards = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"];
     let index = "model.safetensors.index.json";
     std::fs::remove_file(scene.path("run/policy/model.safetensors")).unwrap();
@@ -170,10 +178,12 @@ fn push_replaces_earlier_weights_in_one_commit() {
     ];
     let others = [".gitattributes", "config.json", index, "training_args.bin", "original/model.safetensors"];
     hub.lock().unwrap().earlier = [&stale[..], &others].concat();
-    let named = format!("and deleted an earlier model's {}\n", stale.join(", "));
+
+    let message = format!("and deleted an earlier model's {}\n", stale.join(", "));
     let pushed = rlhf(&["push", "run", "me/tiny"]);
     assert_says(&pushed, 0, &[]);
-    assert!(pushed.out.ends_with(&named), "{}", pushed.out);
+    assert!(pushed.out.ends_with(&message), "{}", pushed.out);
+
     let hub = hub.lock().unwrap();
     assert_eq!(hub.commits.len(), 1);
     let lines: Vec<Value> = hub.commits[0].lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -204,15 +214,15 @@ fn slow_failed_push_is_explained_and_can_be_retried() {
         (Reply::Silence, "did not respond for 0.5 s"),
     ];
     std::thread::scope(|scope| {
-        for (reply, says) in cases {
+        for (reply, message) in cases {
             scope.spawn(move || {
                 let scene = Scene::new();
-                let (troubled, rlhf) = hub(&scene, Some(("commit/main", reply)));
-                assert_says(&rlhf(&RUN), 1, &[says, "`rlhf push run me/tiny` tries again"]);
-                assert!(troubled.lock().unwrap().commits.is_empty());
-                let (mended, rlhf) = hub(&scene, None);
+                let (failing, rlhf) = hub(&scene, Some(("commit/main", reply)));
+                assert_says(&rlhf(&RUN), 1, &[message, "`rlhf push run me/tiny` tries again"]);
+                assert!(failing.lock().unwrap().commits.is_empty());
+                let (healthy, rlhf) = hub(&scene, None);
                 assert_says(&rlhf(&["push", "run", "me/tiny"]), 0, &[]);
-                assert_eq!(mended.lock().unwrap().commits.len(), 1);
+                assert_eq!(healthy.lock().unwrap().commits.len(), 1);
             });
         }
     });

@@ -33,19 +33,22 @@ fn completion(text: &str) -> Reply {
 }
 
 /// Runs two iterations, then all as if the run were killed before its next save, then the last two again.
-fn repeats_without_asking(source: &str, asked: &Mutex<Vec<String>>) {
+fn assert_resume_uses_cached_answers(source: &str, asked: &Mutex<Vec<String>>) {
     let scene = Scene::new();
     scene.write("p.rlhf", &PROGRAM.replace("SOURCE", source));
     assert_says(&run(&scene, &["p.rlhf", "--out", "run", "--iterations", "2"]), 0, &[]);
     let copied =
         std::process::Command::new("cp").arg("-R").args(["run", "killed"].map(|name| scene.path(name))).status();
     assert!(copied.unwrap().success());
+
     assert_says(&run(&scene, &["--resume", "run"]), 0, &[]);
     let first = asked.lock().unwrap().clone();
     assert_eq!(BTreeSet::from_iter(&first).len(), first.len());
+
     scene.write("killed/answers/judged.0.jsonl", &(scene.read("run/answers/judged.0.jsonl") + "{\"key\": \"ha"));
     assert_says(&run(&scene, &["--resume", "killed", "--ranks", "2"]), 0, &[]);
     assert_eq!(*asked.lock().unwrap(), first);
+
     let rewards = curve(&scene, "run", "reward");
     assert!(rewards.windows(2).all(|pair| pair[0] < pair[1]), "later answers are higher: {rewards:?}");
     assert_eq!(curve(&scene, "killed", "reward"), rewards);
@@ -54,24 +57,30 @@ fn repeats_without_asking(source: &str, asked: &Mutex<Vec<String>>) {
 
 #[test]
 fn judge_requests_are_cached_and_limited_in_concurrency() {
-    let (asked, open, most) = (Arc::new(Mutex::new(vec![])), AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
-    let (seen, peak) = (asked.clone(), most.clone());
+    let asked = Arc::new(Mutex::new(vec![]));
+    let in_flight = AtomicUsize::new(0);
+    let max_in_flight = Arc::new(AtomicUsize::new(0));
+    let seen = asked.clone();
+    let peak = max_in_flight.clone();
     let url = serve(move |request| {
-        peak.fetch_max(open.fetch_add(1, SeqCst) + 1, SeqCst);
+        peak.fetch_max(in_flight.fetch_add(1, SeqCst) + 1, SeqCst);
         std::thread::sleep(std::time::Duration::from_millis(20));
-        open.fetch_sub(1, SeqCst);
+        in_flight.fetch_sub(1, SeqCst);
+
         let body = request.json();
         let prompt = body["messages"][0]["content"].as_str().unwrap();
         assert!(
             request.path == "/v1/chat/completions" && body["model"] == "wise" && prompt.ends_with("=? {\"score\": N}")
         );
         assert_eq!(request.headers["authorization"], format!("Bearer {SECRET}"));
+
         let mut seen = seen.lock().unwrap();
         seen.push(prompt.to_string());
         completion(&format!("With {SECRET} I count 2 faults. Score: {}", seen.len()))
     });
-    repeats_without_asking(&grade(&url, ", workers: 3"), &asked);
-    assert!((1..=3).contains(&most.load(SeqCst)));
+
+    assert_resume_uses_cached_answers(&grade(&url, ", workers: 3"), &asked);
+    assert!((1..=3).contains(&max_in_flight.load(SeqCst)));
 }
 
 #[test]
@@ -84,7 +93,10 @@ fn http_reward_sends_its_headers_and_caches_batches() {
         seen.push(request.json().to_string());
         Reply::Json((0..8).map(|i| 8 * seen.len() + i).collect())
     });
-    repeats_without_asking(&format!(r#"http("{url}", headers: ["X-Api-Key: v1 $KEY", "X-Team: rl"])"#), &asked);
+    assert_resume_uses_cached_answers(
+        &format!(r#"http("{url}", headers: ["X-Api-Key: v1 $KEY", "X-Team: rl"])"#),
+        &asked,
+    );
 }
 
 #[test]
@@ -92,7 +104,7 @@ fn judge_failure_stops_the_run_after_bounded_retries() {
     let refusal = |status, header| {
         Reply::Raw(status, header, json!({ "error": { "message": format!("no {SECRET}") } }).to_string())
     };
-    let cut = json!({ "choices": [{ "message": { "content": "Score: 1" }, "finish_reason": "length" }] });
+    let truncated = json!({ "choices": [{ "message": { "content": "Score: 1" }, "finish_reason": "length" }] });
     let quota = json!({ "error": { "type": "insufficient_quota" } }).to_string();
     // Without a number of requests the run waits for `timeout:`.
     let cases = [
@@ -103,25 +115,29 @@ fn judge_failure_stops_the_run_after_bounded_retries() {
         (refusal(500, ""), "(no answer for 0.2 s)", None),
         (Reply::Raw(200, "", "<html>".into()), "invalid JSON", Some(1)),
         (Reply::Json(json!({ "id": 1 })), "no chat completion", Some(1)),
-        (Reply::Json(cut), "was truncated", Some(8)),
+        (Reply::Json(truncated), "was truncated", Some(8)),
         (completion("6 or 7"), "contains no clear float: `6 or 7`", Some(8)),
         (Reply::Silence, "did not answer in time (no answer for 0.2 s)", None),
     ];
+
     std::thread::scope(|scope| {
-        for (reply, says, requests) in cases {
+        for (reply, message, requests) in cases {
             scope.spawn(move || {
-                let (scene, count) = (Scene::new(), Arc::new(AtomicUsize::new(0)));
-                let (counted, timeout) = (count.clone(), if requests.is_none() { 0.2 } else { 300.0 });
+                let scene = Scene::new();
+                let count = Arc::new(AtomicUsize::new(0));
+                let counted = count.clone();
+                let timeout = if requests.is_none() { 0.2 } else { 300.0 };
                 let url = serve(move |_| {
                     counted.fetch_add(1, SeqCst);
                     reply.clone()
                 });
+
                 scene.write(
                     "p.rlhf",
                     &PROGRAM.replace("SOURCE", &grade(&url, &format!(", workers: 1, timeout: {timeout}"))),
                 );
-                assert_says(&run(&scene, &["p.rlhf"]), 1, &["R403", says]);
-                assert!(requests.is_none_or(|most| count.load(SeqCst) <= most), "{says}");
+                assert_says(&run(&scene, &["p.rlhf"]), 1, &["R403", message]);
+                assert!(requests.is_none_or(|limit| count.load(SeqCst) <= limit), "{message}");
             });
         }
     });
@@ -129,7 +145,9 @@ fn judge_failure_stops_the_run_after_bounded_retries() {
 
 #[test]
 fn judge_retries_rate_limits_and_uses_otherwise_for_a_failing_prompt() {
-    let (scene, count, poison) = (Scene::new(), AtomicUsize::new(0), Mutex::new(None));
+    let scene = Scene::new();
+    let count = AtomicUsize::new(0);
+    let poison = Mutex::new(None);
     let url = serve(move |request| {
         let prompt = request.json()["messages"].to_string();
         let is_poison = *poison.lock().unwrap().get_or_insert(prompt.clone()) == prompt;
@@ -139,6 +157,7 @@ fn judge_retries_rate_limits_and_uses_otherwise_for_a_failing_prompt() {
             _ => completion("Score: 8"),
         }
     });
+
     let source = grade(&url, ", workers: 1, timeout: 5, otherwise: 0");
     scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &source));
     let ran = run(&scene, &["p.rlhf", "--out", "run", "--iterations", "2"]);
@@ -180,6 +199,7 @@ fn judge_request_has_the_system_message_token_limit_and_extra_fields() {
         });
         let options = format!(r#", system: "Grade {{asked}}", max_tokens: 9, body: {body}"#);
         assert_eq!(first_iteration(&grade(&url, &options), &[]), [7.0, 0.0]);
+
         let request = last.lock().unwrap();
         assert_eq!([0, 1].map(|at| &request["messages"][at]["role"]), ["system", "user"]);
         let [system, user] = [0, 1].map(|at| request["messages"][at]["content"].as_str().unwrap());
@@ -212,7 +232,8 @@ fn judge_scores_only_from_finished_answers() {
 
 #[test]
 fn judge_outside_the_private_network_is_reached_through_the_proxy() {
-    let (direct, proxy) = (serve(|_| completion("1")), serve(|_| completion("2")));
+    let direct = serve(|_| completion("1"));
+    let proxy = serve(|_| completion("2"));
     let variables = [("http_proxy", &*proxy), ("no_proxy", "")];
     let reward = |url: &str, options: &str| first_iteration(&grade(url, options), &variables)[0];
     assert_eq!(reward("http://judge.invalid", ""), 2.0);
@@ -223,7 +244,7 @@ fn judge_outside_the_private_network_is_reached_through_the_proxy() {
 #[test]
 fn invalid_judge_options_are_reported() {
     let scene = Scene::new();
-    for (option, says) in [
+    for (option, message) in [
         ("body: { stream: true }", "`body` cannot set `stream`"),
         ("body: \"[1]\"", "a JSON object as text"),
         ("proxy: \"http://me:pass@127.0.0.1\"", "credentials would be stored"),
@@ -231,6 +252,6 @@ fn invalid_judge_options_are_reported() {
     ] {
         let source = grade(&serve(|_| completion("1")), &format!(", {option}"));
         scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &source));
-        assert_says(&run(&scene, &["p.rlhf"]), 1, &[says]);
+        assert_says(&run(&scene, &["p.rlhf"]), 1, &[message]);
     }
 }

@@ -25,7 +25,7 @@ step over sums[B: 1], iterations: 3 {
 }
 "#;
 
-/// Spills all that it gets, and fails as the file `failure` says.
+/// User code that prints every secret it receives, and fails in the way that the file `failure` names.
 const CODE: &str = r#"import os, pathlib
 failure = lambda: pathlib.Path("failure").read_text()
 assert failure() != "import", os.environ.get("KEY")
@@ -70,7 +70,7 @@ fn assert_unmarked(path: &Path) {
     }
 }
 
-fn unmarked(scene: &Scene, line: &str, variables: &[(&str, &str)]) -> Ran {
+fn run_without_leaks(scene: &Scene, line: &str, variables: &[(&str, &str)]) -> Ran {
     let ran = rlhf(scene, &Vec::from_iter(line.split(' ')), &[variables, &[("GRADER", "MARKED-variable")]].concat());
     assert!(!ran.out.contains("MARKED") && !ran.err.contains("MARKED"), "{line}: {}{}", ran.out, ran.err);
     assert_unmarked(&scene.path(""));
@@ -89,22 +89,25 @@ fn secrets_stay_hidden_through_failures_and_resuming() {
         ("episode", "me:***@db"),
     ] {
         scene.write("failure", failure);
-        assert_says(&unmarked(&scene, &format!("{RUN} --json"), &[]), 1, &[message]);
-        unmarked(&scene, "report run", &[]);
+        assert_says(&run_without_leaks(&scene, &format!("{RUN} --json"), &[]), 1, &[message]);
+        run_without_leaks(&scene, "report run", &[]);
     }
+
     scene.write("failure", "");
-    assert_says(&unmarked(&scene, "run --resume run --ranks 2 --iterations 2", &[]), 0, &[]);
+    assert_says(&run_without_leaks(&scene, "run --resume run --ranks 2 --iterations 2", &[]), 0, &[]);
     assert!(scene.read("run/rewards.log").contains("postgresql://me:***@db/x"));
+
     // Another machine has another key.
     std::fs::remove_dir_all(scene.path("cache")).expect("a cache");
-    assert_says(&unmarked(&scene, "report run", &[]), 0, &[]);
-    assert_says(&unmarked(&scene, "run --resume run", &[]), 2, &["sealed secret", "--continue"]);
-    assert_says(&unmarked(&scene, &RUN.replace("db/x", "db/y"), &[]), 2, &["`db` was"]);
-    assert_says(&unmarked(&scene, &RUN.replace("given", "rotated"), &[]), 0, &["secrets of this command"]);
+    assert_says(&run_without_leaks(&scene, "report run", &[]), 0, &[]);
+    assert_says(&run_without_leaks(&scene, "run --resume run", &[]), 2, &["sealed secret", "--continue"]);
+    assert_says(&run_without_leaks(&scene, &RUN.replace("db/x", "db/y"), &[]), 2, &["`db` was"]);
+    assert_says(&run_without_leaks(&scene, &RUN.replace("given", "rotated"), &[]), 0, &["secrets of this command"]);
     assert!(scene.read("run/policy/README.md").contains("postgresql://db/x"));
+
     for _ in 0..2 {
         let sweep = "sweep p.rlhf api_key=MARKED-one,MARKED-two --iterations 1 --threads 1 --out sweep";
-        assert_says(&unmarked(&scene, sweep, &[]), 0, &[]);
+        assert_says(&run_without_leaks(&scene, sweep, &[]), 0, &[]);
     }
 }
 
@@ -125,16 +128,19 @@ fn slow_uploads_and_trackers_hold_no_secret() {
         ("DO_NOT_TRACK", "true"),
         ("HF_HUB_OFFLINE", "1"),
     ];
+
     scene.write("failure", "raise");
-    assert_says(&unmarked(&scene, &format!("{RUN} --track wandb,mlflow,tensorboard,trackio"), &local), 1, &[]);
+    assert_says(&run_without_leaks(&scene, &format!("{RUN} --track wandb,mlflow,tensorboard,trackio"), &local), 1, &[]);
+
     assert_says(&with_hub(&["push", "run", "me/tiny"]), 0, &[]);
     scene.write("commit", &hub.lock().unwrap().commits.concat());
     let decode = "import base64, json; open('uploaded', 'wb').writelines(base64.b64decode(json.loads(line)['value'].get('content', '')) for line in open('commit'))";
     assert!(Command::new(&python).args(["-c", decode]).current_dir(scene.path("")).status().unwrap().success());
+
     assert_unmarked(&scene.path(""));
     for place in ["uploaded", "mlruns", "trackio", "run/trackers/wandb", "run/trackers/tensorboard"] {
-        let found = Command::new("grep").args(["-rq", "postgresql://db/x"]).arg(scene.path(place)).status();
-        assert!(found.unwrap().success(), "{place} has no params");
+        let status = Command::new("grep").args(["-rq", "postgresql://db/x"]).arg(scene.path(place)).status();
+        assert!(status.unwrap().success(), "{place} has no params");
     }
 }
 
@@ -144,7 +150,7 @@ fn secret_params_are_masked_by_commands_that_only_print() {
     write_program(&scene);
 
     for line in ["graph p.rlhf licence=aMARKED", "run p.rlhf licence=it'sMARKED --help"] {
-        assert!(unmarked(&scene, line, &[]).out.contains("***"), "{line}");
+        assert!(run_without_leaks(&scene, line, &[]).out.contains("***"), "{line}");
     }
 }
 
@@ -167,7 +173,7 @@ fn sweep_names_variants_by_choices_but_not_by_secrets() {
 
     let sweep =
         "sweep p.rlhf token_agg=token-mean,seq-mean licence=/aMARKED,/bMARKED --threads 1 --no-save --out sweep";
-    let ran = unmarked(&scene, sweep, &[]);
+    let ran = run_without_leaks(&scene, sweep, &[]);
 
     assert_says(&ran, 0, &[]);
     assert!(ran.out.contains("token_agg=seq-mean licence=***"), "{}", ran.out);

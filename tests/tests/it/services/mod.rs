@@ -1,4 +1,4 @@
-//! Runs with the servers of others, each played by one on loopback: engines, judges, the hub, and the evaluation harness.
+//! Runs against mocks of external services: engines, judges, the hub, and the evaluation harness.
 
 mod engine_server;
 mod engines;
@@ -12,7 +12,7 @@ use std::path::Path;
 use rlhf_test_support::http::{self, Reply, Request};
 use rlhf_test_support::{Ran, Scene};
 
-/// What the variable `KEY` and the hub's token hold.
+/// The value of the variable `KEY` and of the hub's token.
 const SECRET: &str = "hf_neverShown0123";
 
 /// `rlhf WORDS` with these variables. Neither what it prints nor a file that it leaves has the secret.
@@ -22,10 +22,12 @@ fn rlhf(scene: &Scene, words: &[&str], variables: &[(&str, &str)]) -> Ran {
     if !variables.is_empty() {
         command.env_remove("HF_HUB_OFFLINE").envs(variables.iter().copied());
     }
+
     let output = command.output().expect("rlhf starts");
     let [out, err] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
     assert!(!out.contains(SECRET) && !err.contains(SECRET), "{out}{err}");
     assert_no_secret(&scene.path(""));
+
     // Messages are wrapped.
     let err = err.replace('│', " ").split_whitespace().collect::<Vec<_>>().join(" ");
     Ran { code: output.status.code().unwrap_or(-1), out, err }
@@ -55,7 +57,7 @@ fn serve(answer: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> String {
     })
 }
 
-/// Servers look while a request with the secret waits for them, so a failure leaves it unanswered.
+/// A mock calls this while a request with the secret is pending, so a failure leaves that request unanswered.
 fn assert_no_secret_in_command_lines() {
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         assert_no_secret(&process.path().join("cmdline"));

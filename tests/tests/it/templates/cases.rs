@@ -44,15 +44,16 @@ pub fn templates(folder: &Path) -> (TempDir, Vec<Template>) {
     let out = tempfile::tempdir().unwrap();
     let script = root().join("tests/reference/conversation_cases.py");
     assert!(Command::new(variable("RLHF_PYTHON")).args([&script, folder, out.path()]).status().unwrap().success());
+
     let read = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().unwrap();
         let cases = std::fs::read_to_string(entry.path().join("conversations.json")).unwrap();
         let cases = serde_json::from_str(&big_integers::wrap(&cases)).unwrap();
         Template { tokens: Tokenizer::load(&entry.path()).expect(&name), name, folder: entry.path(), cases }
     };
-    let mut found = Vec::from_iter(out.path().read_dir().unwrap().flatten().map(read));
-    found.sort_by(|a, b| a.name.cmp(&b.name));
-    (out, found)
+    let mut templates = Vec::from_iter(out.path().read_dir().unwrap().flatten().map(read));
+    templates.sort_by(|a, b| a.name.cmp(&b.name));
+    (out, templates)
 }
 
 impl Case {
@@ -66,11 +67,14 @@ impl Case {
         let Some(whole) = &self.whole else {
             return self.shape.contains(['s', 'd']);
         };
+        if self.shape != "uasua" {
+            return false;
+        }
+
         let before =
             |text: &str, message: usize| Some(undated(text.split_once(&self.messages[message].text()[..8])?.0));
-        self.shape == "uasua"
-            && (before(whole, 2).is_none()
-                || self.turns[0].as_ref().is_none_or(|first| before(&first.prompt, 0) != before(whole, 0)))
+        let drops_system_message = before(whole, 2).is_none();
+        drops_system_message || self.turns[0].as_ref().is_none_or(|first| before(&first.prompt, 0) != before(whole, 0))
     }
 
     pub fn has_tools(&self) -> bool {
@@ -91,12 +95,14 @@ pub fn outline(text: &str) -> String {
         pattern(&[analysis, tagged, space_before_answer, second_call, r"c(all|000)\d{5}"].join("|"))
     });
     static END: LazyLock<Regex> = LazyLock::new(|| pattern(r"</s>|<\|(return|end|im_end)\|>"));
+
     // GLM ends a turn with the token of the user, whoever speaks next.
-    END.replace_all(&THOUGHT.replace_all(&undated(text).replace("<|user|><|system|>", "<|system|>"), "$kept$call"), "¶")
-        .into()
+    let text = undated(text).replace("<|user|><|system|>", "<|system|>");
+    let without_thoughts = THOUGHT.replace_all(&text, "$kept$call");
+    END.replace_all(&without_thoughts, "¶").into()
 }
 
-/// Midnight may pass between two renderings.
+/// Replaces dates with a placeholder, since midnight may pass between two renderings.
 pub fn undated(text: &str) -> String {
     static DATE: LazyLock<Regex> =
         LazyLock::new(|| pattern(r"\b[0-9]{2} [A-Za-z]+ [0-9]{4}|[0-9]{4}-[0-9]{2}-[0-9]{2}"));
@@ -106,7 +112,7 @@ pub fn undated(text: &str) -> String {
 /// The words that mark the texts of a conversation, sorted.
 pub fn words(text: &str) -> Vec<&str> {
     static WORD: LazyLock<Regex> = LazyLock::new(|| pattern(r"(system|user|answer|thought|argument|result)[0-9]{4}"));
-    let mut found = Vec::from_iter(WORD.find_iter(text).map(|word| word.as_str()));
-    found.sort_unstable();
-    found
+    let mut markers = Vec::from_iter(WORD.find_iter(text).map(|word| word.as_str()));
+    markers.sort_unstable();
+    markers
 }

@@ -18,56 +18,58 @@ pub enum Failure {
 pub type Outcome = Result<(), Failure>;
 
 impl From<Box<Diagnostic>> for Failure {
-    fn from(d: Box<Diagnostic>) -> Failure {
+    fn from(diagnostic: Box<Diagnostic>) -> Failure {
         // `check` gives this code to a template's own exception.
-        Failure::Refused(if d.code.is_empty() { "D311".into() } else { d.code })
+        Failure::Refused(if diagnostic.code.is_empty() { "D311".into() } else { diagnostic.code })
     }
 }
 
+/// Checks the text and the trained tokens of a conversation that is encoded as an SFT example.
 pub fn sft(tokens: &Tokenizer, case: &Case) -> Outcome {
     let first = case.messages.iter().position(|message| message.role() == "assistant").unwrap();
     let prompt = case.chat(&case.messages[..first]);
     let example = tokens.encode_example((&prompt).into(), (&case.chat(&case.messages[first..])).into())?;
-    let read = tokens.decode_all(&[&example.prompt[..], &example.response].concat());
+    let decoded = tokens.decode_all(&[&example.prompt[..], &example.response].concat());
     let whole = case.whole.as_deref().unwrap_or("refused");
     let has_warning = |text: &str| example.warnings.iter().any(|warning| warning.message.contains(text));
+
     // Where a template writes no end after the last answer, the model still learns one.
     let end = &tokens.end_of_turn().unwrap().text;
-    let rendered = read.strip_suffix(end).filter(|_| !whole.ends_with(end)).unwrap_or(&read);
+    let rendered = decoded.strip_suffix(end).filter(|_| !whole.ends_with(end)).unwrap_or(&decoded);
     let is_joined = has_warning("removes text from earlier turns");
     if is_joined {
         // A later system message removes the default one.
         let start = if case.shape == "uasua" { &case.messages[0].text()[..8] } else { "" };
         let [rendered, whole] = [rendered, whole].map(|text| outline(text.split_once(start).unwrap().1));
-        same("the joined turns", &rendered, &whole)?;
+        compare_texts("the joined turns", &rendered, &whole)?;
     } else {
-        same("the text", rendered, whole)?;
+        compare_texts("the text", rendered, whole)?;
     }
+
     let trained =
         example.response.iter().zip(&example.assistant).filter_map(|(id, is_trained)| is_trained.then_some(*id));
     let trained = tokens.decode_all(&Vec::from_iter(trained));
-    let masked = case.trained.as_ref().filter(|_| !is_joined).unwrap_or(&read);
-    let is_written = |word: &&str| ["answer", "thought", "argument"].iter().any(|kind| word.starts_with(kind));
-    same(
+    let masked = case.trained.as_ref().filter(|_| !is_joined).unwrap_or(&decoded);
+    let is_from_assistant = |word: &&str| ["answer", "thought", "argument"].iter().any(|kind| word.starts_with(kind));
+    compare_texts(
         "the trained words",
         &words(&trained).join(" "),
-        &Vec::from_iter(words(masked).into_iter().filter(is_written)).join(" "),
+        &Vec::from_iter(words(masked).into_iter().filter(is_from_assistant)).join(" "),
     )?;
+
     let is_reported = |word: &str| {
         word.starts_with("thought") && has_warning("reasoning") || word.starts_with("argument") && has_warning("calls")
     };
     let given = json!(case.messages).to_string();
-    if let Some(lost) = words(&given).into_iter().find(|word| !read.contains(word) && !is_reported(word)) {
+    if let Some(lost) = words(&given).into_iter().find(|word| !decoded.contains(word) && !is_reported(word)) {
         return Err(Failure::Differs(format!("{lost} is dropped")));
     }
+
     if case.shape == "ua" {
         let text = tokens.encode_example((&prompt).into(), (&*case.messages[1].text()).into())?;
-        if text
-            .warnings
-            .iter()
-            .any(|warning| warning.help.as_ref().is_some_and(|help| help.contains("after the generation prompt")))
-        {
-            return same(
+        let mut helps = text.warnings.iter().filter_map(|warning| warning.help.as_ref());
+        if helps.any(|help| help.contains("after the generation prompt")) {
+            return compare_texts(
                 "the prompt of a text",
                 &tokens.decode_all(&text.prompt),
                 &tokens.render(&prompt, Turn::Open)?,
@@ -75,11 +77,13 @@ pub fn sft(tokens: &Tokenizer, case: &Case) -> Outcome {
         }
         let text = tokens.decode_all(&[text.prompt, text.response].concat());
         let text = text.strip_suffix(end).unwrap();
-        same("an answer as text", text, whole.get(..text.len()).unwrap_or(whole))?;
+        compare_texts("an answer as text", text, whole.get(..text.len()).unwrap_or(whole))?;
     }
+
     if has_warning("drops `tool_calls`") { Err(Failure::Refused("D311".into())) } else { Ok(()) }
 }
 
+/// Replays a conversation turn by turn, and checks each prompt, thought, answer and tool call.
 pub fn rollout(tokens: &Tokenizer, case: &Case) -> Outcome {
     tokens.check_reply(&Message::new("user", ""))?;
     if tokens.thought_marks() == ThoughtMarks::Unknown {
@@ -92,51 +96,58 @@ pub fn rollout(tokens: &Tokenizer, case: &Case) -> Outcome {
         Some(schemas) => Some(Tools { format: tokens.call_format()?, schemas: schemas.as_array().unwrap() }),
         None => None,
     };
+
     let mut context = vec![];
-    let mut known = 0;
+    let mut messages_read = 0;
     for turn in case.turns.iter().map_while(Option::as_ref) {
-        let new = &case.messages[known..turn.index];
-        let added = match known {
+        let new = &case.messages[messages_read..turn.index];
+        let added = match messages_read {
             0 => tokens.chat(&case.chat(new))?,
-            _ => tokens.reply(&case.chat(&case.messages[..known]), &context, new, Turn::Open)?,
+            _ => tokens.reply(&case.chat(&case.messages[..messages_read]), &context, new, Turn::Open)?,
         };
         context.extend(&added);
-        same("a prompt", &outline(&tokens.decode_all(&context)), &outline(&turn.prompt))?;
+        compare_texts("a prompt", &outline(&tokens.decode_all(&context)), &outline(&turn.prompt))?;
         let added = tokens.decode_all(&added);
-        same(
+        compare_texts(
             "the end of a prompt",
             &added,
             turn.prompt.get(turn.prompt.len().saturating_sub(added.len())..).unwrap_or_default(),
         )?;
+
         let sampled = tokens.encode(&turn.text, false)?;
         let split = tokens.split(&context, &sampled, tools);
         let message = &case.messages[turn.index];
-        let thought =
-            message.get("reasoning_content").and_then(|own| own.as_str()).filter(|own| turn.text.contains(own));
-        same("a thought", &split.thought, thought.unwrap_or_default())?;
+        let thought = message
+            .get("reasoning_content")
+            .and_then(|reasoning| reasoning.as_str())
+            .filter(|reasoning| turn.text.contains(reasoning));
+        compare_texts("a thought", &split.thought, thought.unwrap_or_default())?;
         // ShieldGemma's template renders every message as a question about it.
         if !turn.text.contains("You are a policy expert") {
-            same("an answer", split.answer.trim(), &message.text())?;
+            compare_texts("an answer", split.answer.trim(), &message.text())?;
         }
+
         let calls = message.calls().iter().map(|call| &call["function"]);
         let calls = calls.filter(|call| turn.text.contains(call["arguments"]["shelf"].as_str().unwrap()));
-        same(
+        compare_texts(
             "the calls",
             &json!(Vec::from_iter(split.calls.iter().flatten())).to_string(),
             &json!(Vec::from_iter(calls)).to_string(),
         )?;
+
         context.extend(sampled);
-        known = turn.index + 1;
+        messages_read = turn.index + 1;
     }
+
     let whole = case.chat(&case.messages);
     match &case.continued {
-        Some(continued) => same("a continued prompt", &tokens.decode_all(&tokens.chat(&whole)?), continued),
+        Some(continued) => compare_texts("a continued prompt", &tokens.decode_all(&tokens.chat(&whole)?), continued),
         None => Ok(tokens.render(&whole, Turn::Closed).map(drop)?),
     }
 }
 
 /// Compares two texts, and shows them from shortly before their first difference.
-pub fn same(what: &str, ours: &str, theirs: &str) -> Outcome {
+pub fn compare_texts(what: &str, ours: &str, theirs: &str) -> Outcome {
     let [ours, theirs] = [ours, theirs].map(undated);
     let shared = ours.chars().zip(theirs.chars()).take_while(|(a, b)| a == b).count();
     let excerpt = |text: &str| String::from_iter(text.chars().skip(shared.saturating_sub(30)).take(100));

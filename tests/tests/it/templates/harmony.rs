@@ -16,31 +16,27 @@ fn slow_episodes_with_tools_have_the_tokens_and_the_messages_of_openai_harmony()
     let reference = |words: &[&str]| {
         let mut python = Command::new(variable("RLHF_LONG_PYTHON"));
         python.env("TIKTOKEN_ENCODINGS_BASE", folder.path());
-        assert!(
-            python
-                .arg(root().join("tests/reference/harmony.py"))
-                .args(words)
-                .arg(folder.path())
-                .status()
-                .unwrap()
-                .success()
-        );
+        python.arg(root().join("tests/reference/harmony.py")).args(words).arg(folder.path());
+        assert!(python.status().unwrap().success());
     };
     reference(&["write", &format!("{}/gptoss.jinja", variable("RLHF_TEMPLATES"))]);
+
     let model = ScriptedModel::new(folder.path());
     model.scene.write("rows.jsonl", &model.scene.read("model/rows.jsonl"));
     let turns: Vec<String> = serde_json::from_str(&model.scene.read("model/turns.json")).unwrap();
     let run = model.run(&program("Shelves"), &[&turns[..], &turns].concat());
     assert_eq!((run.ran.code, run.prompts.len()), (0, 6), "{}", run.ran.err);
+
     std::fs::write(folder.path().join("prompts.json"), json!(run.prompts).to_string()).unwrap();
     reference(&["check"]);
-    let got = model.scene.lines("got.jsonl");
+
+    let received = model.scene.lines("got.jsonl");
     assert_eq!(
-        [&got[1]["reasoning"], &got[1]["content"], &got[2]["content"]],
+        [&received[1]["reasoning"], &received[1]["content"], &received[2]["content"]],
         ["Then B.", "Still looking.", "On shelf B."]
     );
     assert_eq!(
-        got[1]["tool_calls"][0]["function"]["arguments"],
+        received[1]["tool_calls"][0]["function"]["arguments"],
         r#"{"shelf": "B", "number": 10000000000000000000001}"#
     );
 }

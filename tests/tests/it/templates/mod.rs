@@ -74,6 +74,7 @@ fn slow_every_published_template_passes_or_is_refused_as_the_manual_says() {
             verdicts[..2] == [PASSES; 2] || !names.iter().any(|name| families.is_match(name)),
             "{names:?}: {verdicts:?}"
         );
+
         // A template for training is named only if it fares otherwise than its original.
         let named = names
             .iter()
@@ -85,6 +86,7 @@ fn slow_every_published_template_passes_or_is_refused_as_the_manual_says() {
             Vec::from_iter(named.copied()).join(", ")
         );
     }
+
     let page = std::fs::read_to_string(root().join("docs/reference/chat-templates.md")).unwrap();
     assert!(page.contains(&rows), "the manual's table should be:\n{rows}");
 }

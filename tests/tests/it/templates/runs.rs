@@ -5,7 +5,7 @@ use rlhf_text::big_integers;
 use serde_json::json;
 
 use super::cases::{Case, Template, outline, templates};
-use super::comparison::{rollout, same};
+use super::comparison::{compare_texts, rollout};
 use super::own_templates;
 use super::scripted::ScriptedModel;
 
@@ -34,29 +34,36 @@ fn play(template: &Template, shapes: &[&str]) -> Option<bool> {
     let with_tools = Some(case("ukkt")).filter(passes).filter(|case| case.whole.as_ref().unwrap().contains("argument"));
     let played = with_tools.or(Some(case("utututu")).filter(passes))?;
     let threads = shapes.iter().map(|shape| case(shape)).filter(passes).chain(with_tools);
+
     let model = ScriptedModel::new(&template.folder);
     let row = |thread: &Case| {
         let row = json!({ "prompt": played.messages[..1], "messages": played.messages, "thread": thread.messages, "schemas": thread.variables.get("tools") });
         format!("{}\n", big_integers::unwrap(&row.to_string()))
     };
     model.scene.write("rows.jsonl", &String::from_iter(threads.clone().map(row)));
+
     let turns =
         Vec::from_iter(threads.flat_map(|thread| [played, thread]).flat_map(|case| case.turns.iter().flatten()));
     let run = model.run(
         &program(if played.has_tools() { "Shelves" } else { "User" }),
         &Vec::from_iter(turns.iter().map(|turn| &turn.text)),
     );
+
     assert_eq!((run.ran.code, run.prompts.len()), (0, turns.len()), "{}: {}", template.name, run.ran.err);
     for (prompt, turn) in run.prompts.iter().zip(turns) {
-        same(&template.name, &outline(&model.tokens.decode_all(prompt)), &outline(&turn.prompt)).unwrap();
+        compare_texts(&template.name, &outline(&model.tokens.decode_all(prompt)), &outline(&turn.prompt)).unwrap();
     }
     assert!(
         model.scene.metrics("out", "step").iter().all(|line| line["metrics"]["threads"] == 1.0),
         "{}",
         template.name
     );
-    for got in model.scene.lines("got.jsonl") {
-        assert!(!got.get("content").unwrap_or(&got).to_string().contains("thought"), "{}: {got}", template.name);
+    for received in model.scene.lines("got.jsonl") {
+        assert!(
+            !received.get("content").unwrap_or(&received).to_string().contains("thought"),
+            "{}: {received}",
+            template.name
+        );
     }
     Some(played.has_tools())
 }

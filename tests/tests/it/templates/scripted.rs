@@ -42,6 +42,7 @@ impl ScriptedModel {
         model.config["vocab_size"] = tokens.vocab().into();
         model.config["max_position_embeddings"] = 32768.into();
         model.write(&scene.path("model"));
+
         for file in tokenizer.read_dir().unwrap().flatten() {
             std::fs::copy(file.path(), scene.path("model").join(file.file_name())).unwrap();
         }
@@ -55,9 +56,11 @@ impl ScriptedModel {
         let logp = -(self.tokens.vocab() as f64).ln();
         let shared = state.clone();
         let url = serve(move |request| Reply::Json(shared.lock().unwrap().answer(&request.json(), logp)));
+
         let head = format!("/// The mock.\nparam server: text = \"{url}\"\nmodel policy = causal(\"./model\")\n");
         self.scene.write("scripted.rlhf", &(head + program));
         let _ = std::fs::remove_dir_all(self.scene.path("out"));
+
         let mut command = self.scene.command(&["run", "scripted.rlhf", "--threads", "1", "--out", "out"]);
         // This Python has Math-Verify.
         let ran = ran(command.env("RLHF_PYTHON", variable("RLHF_TOOLS_PYTHON")).output().unwrap());
@@ -73,6 +76,7 @@ impl ServerState {
         let Some(limit) = body["max_tokens"].as_u64() else {
             return json!({ "version": "0.35.0", "weight_version": self.version });
         };
+
         // The probe of the weights ignores EOS.
         let mut ids = vec![65; limit as usize];
         if body["ignore_eos"] != true {
@@ -80,6 +84,7 @@ impl ServerState {
             ids = self.turns.pop_front().unwrap_or(ids);
             ids.truncate(limit as usize);
         }
+
         let logprobs = json!({ "token_logprobs": vec![logp; ids.len()] });
         json!({ "choices": [{ "token_ids": ids, "logprobs": logprobs, "weight_versions": [{ "version": self.version }] }] })
     }

@@ -39,10 +39,12 @@ fn sweep_and_a_resumed_run_keep_their_date_and_their_template() {
     run_in(&scene, TODAY, "sweep dated.rlhf --seeds 1 --iterations 1 --out sweep");
     run_in(&scene, TOMORROW, "sweep dated.rlhf --seeds 2 --iterations 1 --out sweep");
     run_in(&scene, TOMORROW, "run dated.rlhf --out later");
+
     std::fs::remove_file(scene.path("dated.jinja")).unwrap();
     run_in(&scene, TODAY, "run --resume sweep/seed-0");
     scene.write("dated.jinja", "Edited");
     assert!(run_in(&scene, TOMORROW, "run --resume sweep/seed-1").contains("`dated.jinja` has changed"));
+
     assert_eq!(log_probabilities(&scene, "sweep/seed-0"), log_probabilities(&scene, "sweep/seed-1"));
     assert_ne!(log_probabilities(&scene, "sweep/seed-0"), log_probabilities(&scene, "later"));
     assert_eq!(scene.read("sweep/seed-1/policy/chat_template.jinja"), TEMPLATE);

@@ -43,7 +43,7 @@ step over rows[B: 1], iterations: 1 {{
 
 const AGENT: &str = r#"agent("player.py:agent", args: { tools: [] }"#;
 
-fn say(role: &str, content: &str) -> Value {
+fn message(role: &str, content: &str) -> Value {
     json!({ "role": role, "content": content })
 }
 
@@ -79,6 +79,7 @@ fn split_separates_thought_from_answer() {
         let split = tokens.split(&ids(prompt), &ids(turn), None);
         assert_eq!([split.thought, split.answer], [thought, answer], "{prompt}{turn}");
     }
+
     // A mark that is spelled with ordinary tokens is text.
     let spelled = FINAL.chars().flat_map(|letter| channels.encode(&letter.to_string(), false).unwrap());
     let turn = [channels.encode(ANALYSIS, false).unwrap(), spelled.collect()].concat();
@@ -106,6 +107,7 @@ step over rows[B: 1], iterations: 3 {
         ];
         let ran = model.run(program, &turns).ran;
         assert_eq!((ran.code, ran.err.contains("D325")), (0, template == "channels"), "{}", ran.err);
+
         let metric = |name: &str| {
             Vec::from_iter(model.scene.metrics("out", "step").iter().map(|line| line["metrics"][name].clone()))
         };
@@ -113,6 +115,7 @@ step over rows[B: 1], iterations: 3 {
         assert_eq!(metric("of_text"), [1.0, 0.0, 0.0]);
         assert_eq!(metric("thought"), [9.0, 10.0, 10.0]);
         assert_eq!(model.scene.lines("out/samples.jsonl")[1]["answer"], "43");
+
         assert_eq!(model.scene.rlhf(&["report", "out"]).code, 0);
         assert!(
             model
@@ -125,19 +128,21 @@ step over rows[B: 1], iterations: 3 {
 
 #[test]
 fn thought_stays_inline_only_if_its_tags_are_visible() {
-    let messages = json!([say("user", "Go."), say("assistant", "")]);
+    let messages = json!([message("user", "Go."), message("assistant", "")]);
     let tagged = model("tagged", "<|im_end|>");
     let inline = "<think>4</think>5";
     for (option, content, thought) in
         [("", inline, None), (", thoughts: inline", inline, None), (", thoughts: separate", "5", Some("4"))]
     {
-        let (run, got) = episode(&tagged, &format!("{AGENT}{option}"), &messages, &[&format!("{inline}<|im_end|>")]);
+        let (run, received) =
+            episode(&tagged, &format!("{AGENT}{option}"), &messages, &[&format!("{inline}<|im_end|>")]);
         assert_eq!((run.ran.code, run.ran.err.contains("R411")), (0, option.is_empty()), "{}", run.ran.err);
         assert_eq!(
-            ["content", "reasoning_content", "reasoning"].map(|key| got[0][key].as_str()),
+            ["content", "reasoning_content", "reasoning"].map(|key| received[0][key].as_str()),
             [Some(content), thought, thought]
         );
     }
+
     let channels = model("channels", "<|return|>");
     let turn = format!("{ANALYSIS}4{FINAL}5<|return|>");
     assert_eq!(episode(&channels, AGENT, &messages, &[&turn]).1[0]["content"], "5");
@@ -148,7 +153,12 @@ fn thought_stays_inline_only_if_its_tags_are_visible() {
 fn agent_messages_reach_the_prompt_or_stop_the_run() {
     let model = model("deepseek", "<｜end▁of▁sentence｜>");
     let turns = ["So.<｜end▁of▁sentence｜>"; 2];
-    let late = json!([say("user", "Go."), say("assistant", ""), say("system", "Be brief."), say("assistant", "")]);
+    let late = json!([
+        message("user", "Go."),
+        message("assistant", ""),
+        message("system", "Be brief."),
+        message("assistant", "")
+    ]);
     let (run, _) = episode(&model, AGENT, &late, &turns);
     assert_eq!(model.tokens.decode(&run.prompts[1]), "Be brief.1. Go.So.", "the template moves it into a new thread");
 
@@ -162,7 +172,7 @@ fn agent_messages_reach_the_prompt_or_stop_the_run() {
     );
 
     let given = json!({ "role": "assistant", "content": "", "reasoning": "Hm.", "given": true });
-    let (run, _) = episode(&model, AGENT, &json!([say("user", "Go."), given, say("assistant", "")]), &turns);
+    let (run, _) = episode(&model, AGENT, &json!([message("user", "Go."), given, message("assistant", "")]), &turns);
     assert_eq!(model.tokens.decode(&run.prompts[0]), "Go.Hm.:");
 }
 
@@ -247,8 +257,12 @@ reward score(response: text) -> float = python(\"reward.py:{function}\", timeout
 #[test]
 fn leading_system_messages_are_joined_only_if_the_template_refuses_them() {
     let model = model("tagged", "<|im_end|>");
-    let messages =
-        json!([say("system", "Be brief."), say("developer", "Use digits."), say("user", "Go."), say("assistant", "4")]);
+    let messages = json!([
+        message("system", "Be brief."),
+        message("developer", "Use digits."),
+        message("user", "Go."),
+        message("assistant", "4")
+    ]);
     let prompt = || model.tokens.decode_all(&episode(&model, AGENT, &messages, &["4<|im_end|>"]).0.prompts[0]);
     assert!(prompt().contains("Be brief.<|im_end|>"));
 
