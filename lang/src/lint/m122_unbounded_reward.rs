@@ -8,31 +8,38 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     for reward in &analysis.graph.rewards {
         let fallback = if reward.result == Elem::Text { "\"\"" } else { "0" };
-        let (missing, consequence, fix, meaning) = match (reward.timeout, &reward.otherwise) {
+        let (missing, consequence, options, meaning) = match (reward.timeout, &reward.otherwise) {
             (Some(_), Some(_)) => continue,
             (Some(_), None) if names_tools(reward) => continue,
             (None, None) => (
                 "`timeout` and no `otherwise`",
                 "one call that hangs or fails stops the run",
-                format!("timeout: 10, otherwise: {fallback}"),
+                vec![("timeout", "10"), ("otherwise", fallback)],
                 "the time limit of a call in seconds, and the reward for a failed call",
             ),
             (None, Some(_)) => (
                 "`timeout`",
                 "one call that hangs stops the run",
-                "timeout: 10".into(),
+                vec![("timeout", "10")],
                 "the time limit of a call in seconds",
             ),
             (Some(_), None) => (
                 "`otherwise`",
                 "one call that fails stops the run",
-                format!("otherwise: {fallback}"),
+                vec![("otherwise", fallback)],
                 "the reward for a failed call",
             ),
         };
 
         let name = &reward.name;
-        let help = format!("add `{fix}`: {meaning}");
+        let is_in_library = rlhf_stdlib::declarations(&analysis.sources.get(reward.span.file).name).is_some();
+        let help = if is_in_library {
+            let overrides = options.iter().map(|(option, value)| format!("{name}.{option}={value}"));
+            format!("pass `{}`: {meaning}", Vec::from_iter(overrides).join(" "))
+        } else {
+            let arguments = options.iter().map(|(option, value)| format!("{option}: {value}"));
+            format!("add `{}`: {meaning}", Vec::from_iter(arguments).join(", "))
+        };
         diagnostics.push(
             Diagnostic::warning(
                 Code::UnboundedReward,
