@@ -279,7 +279,7 @@ impl Sema<'_> {
                 _ => {
                     return self.fail(
                         Diagnostic::error(Code::WrongType, param.ty.span, format!("no type `{ty}`"))
-                            .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`"),
+                            .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `image`, `axis`, `axes`, `model` or `rollout`"),
                     );
                 }
             },

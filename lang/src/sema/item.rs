@@ -243,6 +243,7 @@ impl Sema<'_> {
             if let ItemKind::Reward(reward) = &item.kind
                 && let Some((Def::Reward(id), _)) = self.modules[PROGRAM].names.get(&reward.name.text)
                 && !self.used.contains(&UsedItem::Reward(id.0 as usize))
+                && !reward.name.text.starts_with('_')
             {
                 let warning = Diagnostic::warning(
                     Code::UnusedBinding,

@@ -455,7 +455,7 @@ pub(crate) fn foreign_opening(tokens: &Tokens, start: usize) -> Option<Diagnosti
         ),
         _ => (
             format!("`{word}` has no meaning here"),
-            "a program has `use param data model reward state fn step eval place`",
+            "a program has `use param data model reward env state fn step eval place`",
         ),
     };
     Some(error(here, message).help(help))
@@ -503,7 +503,7 @@ pub(crate) fn unknown_item(tokens: &Tokens, start: usize, end: usize) -> Diagnos
         return diagnostic;
     }
     error(here, format!("`{}` does not start a declaration", shown(tokens, start)))
-        .help("declarations start with `use param data model reward state fn step eval place`")
+        .help("declarations start with `use param data model reward env state fn step eval place`")
 }
 
 /// A line in a block that begins no statement.
