@@ -234,6 +234,9 @@ class Runs(Scene):
         self.assertRegex(requests[-1], "Be strict.*what is")
         self.assertIn("be brief", str(run.samples[0]["prompt"]))
 
+        _, output = command("check", "remax", *SMALL, "prompts=mine.csv", *judge)
+        self.assertIn("`llm_judge.otherwise=0`", output)
+
     def test_overlong_rows_are_skipped_on_request(self):
         rows = [("a", "bb"), ("a" * 200, "bbbb"), ("a", "b" * 200)]
         write_rows("demos.jsonl", [{"prompt": prompt, "completion": completion} for prompt, completion in rows])
