@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from ..process.failures import InterfaceError
+from ..process.log_callback import LogCallback
 from ..process.protocol import Json
 from ..process.user_code import attribute, import_code
 from .adapters import (
@@ -54,6 +55,10 @@ class NoTrainerState:
         raise InterfaceError(
             f"a reward over `environments` has no `trainer_state.{name}`; pass `iteration` as an argument of the `env`"
         )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A new interpreter cannot import this package.
+        return object, ()
 
 
 class ScoredAdapter(Adapter):
@@ -152,8 +157,8 @@ class ScoredAdapter(Adapter):
         offered: Json = {name: [value] for name, value in cells.items()}
         offered |= {
             "trainer_state": NoTrainerState(),
-            "log_metric": log_metric,
-            "log_extra": lambda column, values: log_metric(column, values[0]),
+            "log_metric": LogCallback(log_metric),
+            "log_extra": LogCallback(lambda column, values: log_metric(column, values[0])),
         }
 
         keywords_taken = taken_by(function, offered)

@@ -24,6 +24,7 @@ const COMMON: Files = embed![
     "process/hidden_variables.py",
     "process/images.py",
     "process/import_log.py",
+    "process/log_callback.py",
     "process/protocol.py",
     "process/seeding.py",
     "process/user_code.py",

@@ -13,6 +13,7 @@ from typing import Any
 
 from ..process.failures import InterfaceError
 from ..process.images import IMAGE_PARTS
+from ..process.log_callback import LogCallback
 from .columns import TEXT_FORMS, ColumnArguments
 
 # Declared names that may supply each of a function's parameters.
@@ -207,9 +208,9 @@ class RunContext:
         if name == "trainer_state":
             return TrainerState(**self.trainer_state)
         if name == "log_extra":
-            return self.log_extra
+            return LogCallback(self.log_extra)
         if name == "log_metric":
-            return self.log_metric
+            return LogCallback(self.log_metric)
         rows = self.rows or [{}] * len(calls)
         if name in TEXT_FORMS:
             # A column of that name comes first.
@@ -267,6 +268,10 @@ class TrainerState(SimpleNamespace):
             }
             | known
         )
+
+    def __reduce__(self):
+        # A new interpreter cannot import this package.
+        return SimpleNamespace, (), vars(self)
 
 
 def extra_info(cell: Any, declared: dict[str, Any]) -> Any:

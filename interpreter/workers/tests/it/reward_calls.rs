@@ -89,6 +89,19 @@ fn reward_logs_are_returned_with_the_scores() {
 }
 
 #[test]
+fn run_context_can_be_unpickled_in_a_new_interpreter() {
+    let text = r#"
+import pickle, subprocess, sys
+CHILD = "import pickle, sys; state, log = pickle.load(sys.stdin.buffer); log('step', state.global_step)"
+def score(completions, trainer_state, log_metric, **kwargs):
+    subprocess.run([sys.executable, "-c", CHILD], input=pickle.dumps((trainer_state, log_metric)), check=True)
+    return [0.0, 1.0]
+"#;
+    let (workers, _folder) = start_workers(text, &[RESPONSE], None).unwrap();
+    assert_eq!(score(&workers, &[vec![json!("ab")], vec![json!("c")]]).values, [0.0, 1.0]);
+}
+
+#[test]
 fn verl_function_gets_data_source_and_extra_info() {
     let text = "def score(data_source, solution_str, ground_truth, extra_info):\n\
                 \x20   assert data_source == 'openai/gsm8k'\n\
