@@ -1,7 +1,7 @@
 //! The checks of a job before it is submitted or printed.
 
 use rlhf_driver::run::{Origin, Submission, check_job};
-use rlhf_driver::{DeviceType, Error, Result};
+use rlhf_driver::{Error, Result};
 
 use super::ClusterJob;
 use crate::args::{Launch, Run};
@@ -40,9 +40,6 @@ pub fn check(launch: &Launch, args: &Run, job: &ClusterJob) -> Result<()> {
 
     if let Some(idle) = allocation.devices_without_rank(job.ranks_per_node * allocation.nodes) {
         report::bare(idle);
-    }
-    if job.gpus.is_some() && allocation.device == DeviceType::Cpu {
-        output::err("warning: the ranks run on the CPU, and leave the GPUs of `--gpus` idle\n");
     }
     Ok(())
 }
