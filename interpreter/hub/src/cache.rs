@@ -85,7 +85,7 @@ impl CachedRepo {
         }
     }
 
-    /// Locks a blob until the result is dropped, with the same lock as huggingface_hub. Calls `wait` before blocking on another
+    /// Locks a blob until the result is dropped, with the same lock as huggingface_hub. Calls `on_wait` before blocking on another
     /// holder.
     pub fn lock(&self, etag: &str, on_wait: &dyn Fn()) -> io::Result<Option<Lock>> {
         let path = self.locks.join(format!("{etag}.lock"));

@@ -94,7 +94,8 @@ impl Snapshot {
 fn link_tree(from: &Path, to: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
-        let (kind, to) = (entry.file_type()?, to.join(entry.file_name()));
+        let kind = entry.file_type()?;
+        let to = to.join(entry.file_name());
         if kind.is_dir() {
             std::fs::create_dir(&to)?;
             link_tree(&entry.path(), &to)?;

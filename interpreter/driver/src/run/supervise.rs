@@ -278,7 +278,8 @@ fn root_cause(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
 /// Finishes the manifest and draws the curves. Returns whether the manifest was written.
 fn record_outcome(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -> bool {
     let summary = &reporter.summary;
-    let (out, seconds) = (&summary.dir, summary.seconds);
+    let out = &summary.dir;
+    let seconds = summary.seconds;
     let iteration = summary.steps.last().map_or(0, |report| report.iteration);
     let outcome = RunOutcome {
         completed: summary.status == Status::Completed,
