@@ -463,18 +463,18 @@ impl<'d> Candidates<'d> {
             }
         }
 
-        let line_start = format!("use {} {{ {} }}", function.module, function.name);
+        let use_line = format!("use {} {{ {} }}", function.module, function.name);
         match last_use {
-            Some(end) => (Span::new(main_file, end as usize, end as usize), format!("\n{line_start}")),
+            Some(end) => (Span::new(main_file, end as usize, end as usize), format!("\n{use_line}")),
             None => {
                 let doc = file.comments.iter();
                 let mut doc = doc.filter(|c| c.kind == crate::syntax::ast::CommentKind::Module);
                 match doc.next_back() {
                     Some(c) => {
                         let end = c.span.hi as usize;
-                        (Span::new(main_file, end, end), format!("\n{line_start}"))
+                        (Span::new(main_file, end, end), format!("\n{use_line}"))
                     }
-                    None => (Span::new(main_file, 0, 0), format!("{line_start}\n")),
+                    None => (Span::new(main_file, 0, 0), format!("{use_line}\n")),
                 }
             }
         }

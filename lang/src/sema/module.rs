@@ -278,8 +278,8 @@ impl Sema<'_> {
         let names: Vec<String> = self.modules[module].names.keys().cloned().collect();
         // Suppress follow-up errors at the calls of the function that was probably meant.
         for candidate in &names {
-            let similar = strsim::osa_distance(&name.text, candidate) <= 3 || candidate.starts_with(&name.text);
-            if similar {
+            let is_similar = strsim::osa_distance(&name.text, candidate) <= 3 || candidate.starts_with(&name.text);
+            if is_similar {
                 self.missing.insert((importer, candidate.clone()));
             }
         }

@@ -102,15 +102,9 @@ impl Reader<'_, '_> {
 
         if self.tokens.at(after_head) != "{" {
             return self.line(Piece::FnExpr, start, limit, |builder, pair| {
-                let mut signature = children(pair);
-                let (name, params, result) = fn_head(builder, signature.next()?)?;
-                Some(ItemKind::Fn(Fn {
-                    name,
-                    params,
-                    result,
-                    bindings: vec![],
-                    value: builder.value(signature.next()?),
-                }))
+                let mut parts = children(pair);
+                let (name, params, result) = fn_head(builder, parts.next()?)?;
+                Some(ItemKind::Fn(Fn { name, params, result, bindings: vec![], value: builder.value(parts.next()?) }))
             });
         }
 

@@ -40,7 +40,7 @@ pub(crate) fn swallowed(tokens: &Tokens, start: usize, end: usize) -> Option<Dia
 
         // `#` begins a comment too, with a message of its own.
         let text = &tokens.text[comment.span.range()];
-        let closer = innermost(tokens, start, next.min(end)).map(|closer| partner(tokens.at(closer)));
+        let closer = innermost(tokens, start, next.min(end)).map(|opener| partner(tokens.at(opener)));
         let hides_closer = closer.is_some_and(|close| comment.text.contains(close));
         if !alone && hides_closer && text.starts_with("//") {
             let lo = comment.span.lo as usize;
