@@ -275,7 +275,7 @@ ensure_smollm2() {
 # Builds unless the executable is newer than every source it was built from. The stamp carries the time
 # at which that build started and the libtorch it linked.
 ensure_built() { # rlhf | rlhf-rank, which brings both
-    local executable="$target/quick/$1" stamp="$target/.built-$1"
+    local executable="$target/quick/$1" stamp="$target/.quick-$1"
     if is_built "$executable" "$stamp"; then return; fi
     require cargo cxx
     mkdir -p "$target" "$logs"
@@ -292,12 +292,12 @@ is_built() { # path of the executable, its stamp
 }
 
 build() { # stamp
-    local stamp="$1" plain="$target/.built-rlhf" what=rlhf
+    local stamp="$1" plain="$target/.quick-rlhf" what=rlhf
     local flags=(--workspace)
     if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else flags+=(--bins) what="rlhf and rlhf-rank"; fi
 
     # An earlier version of this script built into target/release. Nothing would update those executables.
-    if [ -f "$plain" ] && [ ! -d "$target/quick" ]; then rm -f "$target"/release/rlhf{,-rank}; fi
+    if [ -f "$target/.built-rlhf" ]; then rm -f "$target"/{.built-,release/}rlhf{,-rank}; fi
 
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
