@@ -29,6 +29,10 @@ pub fn learn_declarations(params: &[Param]) {
                     known::insert(secret, Certainty::Certain);
                 }
             }
+            // A number under a name such as `password` may be a PIN.
+            Secrecy::Public if matches!(param.value, Const::Int(_)) && is_unambiguous(&param.name) => {
+                public::remove(&param.name);
+            }
             Secrecy::Public => {
                 public::insert(param);
                 known::remove_guess(&text_of(param).map_or_else(|| param.value.to_string(), String::from));

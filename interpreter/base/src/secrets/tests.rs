@@ -115,6 +115,12 @@ fn secret_params_are_masked_whatever_they_look_like() {
 }
 
 #[test]
+fn integer_param_named_password_stays_masked() {
+    learn_declarations(&[Param { value: Const::Int(4711), ..param("db_password", "int", "") }]);
+    assert_eq!(mask("db_password=4711"), "db_password=***");
+}
+
+#[test]
 fn public_params_overrule_guesses_for_their_own_values_only() {
     learn_param("token_agg", "seq-mean");
     learn_declarations(&[
