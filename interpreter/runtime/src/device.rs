@@ -81,7 +81,7 @@ pub fn ordinal(local_rank: usize, gpus: usize) -> Result<usize> {
 
 /// Describes the number of visible GPUs, and the variable that limits it.
 fn describe_visible(gpus: usize) -> String {
-    let cause = env::var(VISIBLE_DEVICES).map(|cause| format!(" by `{VISIBLE_DEVICES}={cause}`"));
+    let cause = env::var(VISIBLE_DEVICES).map(|devices| format!(" by `{VISIBLE_DEVICES}={devices}`"));
     let cause = cause.unwrap_or_default();
     match gpus {
         1 => format!("1 is visible{cause}"),

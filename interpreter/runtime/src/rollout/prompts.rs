@@ -85,7 +85,7 @@ impl<'a> RolloutCall<'a> {
         };
         let graph = setup.graph;
         let AxisSize::Ragged(max_tokens) = graph.axis(graph.rollout(rollout).tokens).size else {
-            return Err(Fault::internal("a response axis is ragged"));
+            return Err(Fault::internal("the response axis is not ragged"));
         };
         Ok(RolloutCall { setup, node, model, prompt, chat, rollout, max_tokens, context: None })
     }
