@@ -1,4 +1,7 @@
 //! The record of one batch, which `--inspect` and failures write into the run directory.
+//!
+//! A *push* is the negative gradient of the loss with respect to an output of the trained model. A positive push on a
+//! token's log-probability means that the loss favours making that token more likely.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +9,8 @@ use rlhf_graph::Elem;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-/// The values of an iteration, and those of one update in it. With an update, all have only the rows of its minibatch.
+/// The values of an iteration, and optionally of one update in it. A record of an update has only the rows of that
+/// update's minibatch, in all of its values.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BatchRecord {
     pub iteration: usize,
@@ -24,7 +28,7 @@ pub struct BatchRecord {
     pub rows: usize,
     /// Rows that the record has.
     pub recorded_rows: usize,
-    /// Tokens of a response that the record has at most, if any response has more.
+    /// The number of tokens at which the record truncates responses; `None` if no response is that long.
     pub token_limit: Option<usize>,
     /// The loss of the update, then its terms if it has several.
     pub terms: Vec<RecordedTerm>,
@@ -51,7 +55,7 @@ pub struct RecordedValue {
     #[serde(rename = "type")]
     pub elem: Elem,
     pub axes: Vec<String>,
-    /// The rollouts for each of whose responses it has one element, or one sequence.
+    /// The rollouts that the value lines up with: it has one element, or one sequence, for each of their responses.
     pub rollouts: Vec<String>,
     /// The rollouts from which it is computed.
     pub sources: Vec<String>,

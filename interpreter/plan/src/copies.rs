@@ -1,4 +1,8 @@
 //! The weight copies that a placement needs, and the source copy of each model, which is the one that is updated.
+//!
+//! Calls that shard a model differently each need a *copy* of its weights. Training updates only the *source* copy, and
+//! the others are resharded from it. A *late* copy deliberately lags the source by one iteration, for `stale:`. An EMA
+//! model moves *toward* another model, its *target*.
 
 use std::collections::BTreeMap;
 
@@ -73,15 +77,17 @@ impl Copies {
                 copies.find_or_add(WeightCopy { late: samples_late(graph, node), ..WeightCopy::of(model, mesh) });
             copies.of.insert(id.0, copy);
 
-            let target = &mut copies.all[copy.0 as usize].mesh;
-            let offload = target.layout.offload;
+            // A copy that is trained takes the settings of the `train` call.
+            let copy_layout = &mut copies.all[copy.0 as usize].mesh.layout;
+            let earlier_offload = copy_layout.offload;
             if matches!(node.kind, NodeKind::Train(_)) {
-                target.layout = mesh.layout;
+                *copy_layout = mesh.layout;
                 copies.source.insert(model, copy);
             }
-            // One call that asks for offloading is enough.
-            target.layout.offload = target.layout.offload.or(offload).or(mesh.layout.offload);
+            // The copy is offloaded if any of its calls asks for that.
+            copy_layout.offload = copy_layout.offload.or(earlier_offload).or(mesh.layout.offload);
         }
+
         for id in &nodes {
             if let NodeKind::EmaUpdate { model, toward, .. } = graph.dag.node(*id).kind {
                 copies.place_ema_update(*id, model, toward);
@@ -128,6 +134,7 @@ impl Copies {
             self.find_or_add(WeightCopy::of(model, mesh))
         });
 
+        // The update is element-wise, so it needs a copy of the target that is sharded like the EMA.
         let mesh = self.get(ema_copy).mesh;
         let reusable = target_source.filter(|c| self.get(*c).mesh.shards_like(&mesh));
         let target = reusable.unwrap_or_else(|| {
@@ -159,8 +166,10 @@ pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
     graph.staleness(node).lag() > 0
 }
 
-/// The layout of a model's stored weights. LoRA adapters are small and replicated, so of a LoRA model and of its frozen
-/// reference ZeRO shards only the base, and not an NF4 one.
+/// The layout in which a model's weights are stored: `layout`, without ZeRO where that would shard nothing.
+///
+/// LoRA adapters are small and always replicated. So for a LoRA model and its frozen reference, only ZeRO-3 has an
+/// effect: it shards the frozen base, unless the base is in NF4.
 pub(crate) fn storage_layout(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
     if graph.lora(model).is_some_and(|lora| layout.zero < 3 || lora.base == Base::Nf4) {
         layout.zero = 0;

@@ -1,7 +1,10 @@
-//! Coupling of a loss: which live values (outputs of the training forward passes) the gradient at one of them depends on.
+//! The coupling of a loss: which responses must be computed together to get the gradient of one of them.
 //!
-//! A micro-batch that holds all of them can run its backward pass before the others are computed. Sums and means couple
-//! nothing: their denominators follow from lengths.
+//! A *live* value is an output of a forward pass inside `train`, such as `logp(policy, roll)`. In DPO the gradient at
+//! the chosen response depends on the live values of the rejected one, so the two are coupled. A micro-batch that is
+//! coupled to nothing outside it can run its backward pass before the other micro-batches are computed.
+//!
+//! Sums and means couple nothing, because their derivatives depend only on lengths, which are known in advance.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -22,8 +25,10 @@ pub enum Coupling {
 #[derive(Clone, Copy)]
 struct Dependence {
     over: Coupling,
-    /// The index of a forward pass that computes one of the live values, and its rollout.
-    pass: (usize, RolloutId),
+    /// The index of a forward pass that computes one of the live values.
+    pass: usize,
+    /// The rollout that this pass reads.
+    rollout: RolloutId,
 }
 
 /// A loss as a weighted sum of local terms. The weights do not depend on live values, so they are computed once per minibatch,
@@ -46,7 +51,8 @@ impl Coupling {
 }
 
 impl Terms {
-    /// Decomposes the loss of a `train` block.
+    /// Decomposes the loss of a `train` block. Walking down from the loss, the first expression on each path whose
+    /// dependence is no wider than the loss's coupling becomes a term.
     pub fn of(graph: &Graph, train: &Train) -> Terms {
         let mut analysis = Analysis::of_loss(graph, train);
         let mut decomposition = Terms::default();
@@ -68,7 +74,7 @@ impl Terms {
             let expr = graph.expr(id);
             let is_local = dependence.over <= analysis.widest;
             if is_local && !is_within {
-                decomposition.terms.push((id, dependence.pass.0));
+                decomposition.terms.push((id, dependence.pass));
             }
             decomposition.has_branches |= !is_local && expr.op == Op::Select;
             stack.extend(expr.args.iter().map(|arg| (*arg, is_local)));
@@ -93,11 +99,18 @@ impl Terms {
                 }
             };
 
+            // Collect the term's subexpressions. Constants are computed beforehand, so their operands do not count.
             let mut stack = vec![*term];
             let mut seen = BTreeSet::new();
             while let Some(id) = stack.pop() {
-                let operands = graph.expr(id).args.iter().filter(|_| !self.constants.contains(&id));
-                stack.extend(operands.filter(|arg| seen.insert(**arg)));
+                if self.constants.contains(&id) {
+                    continue;
+                }
+                for &operand in &graph.expr(id).args {
+                    if seen.insert(operand) {
+                        stack.push(operand);
+                    }
+                }
             }
 
             let mut axes = seen.iter().flat_map(|id| &graph.expr(*id).ty.axes);
@@ -123,13 +136,14 @@ impl<'g> Analysis<'g> {
     /// Memoised dependence of an expression; `None` if it is known before the forward passes.
     fn dependence(&mut self, id: ExprRef) -> Option<Dependence> {
         if !self.cache.contains_key(&id) {
-            let dependence = self.of(self.graph.expr(id));
+            let dependence = self.analyse(self.graph.expr(id));
             self.cache.insert(id, dependence);
         }
         self.cache[&id]
     }
 
-    fn of(&mut self, expr: &Expr) -> Option<Dependence> {
+    /// Derives the dependence of an expression from those of its operands, and raises `widest` if it is not affine.
+    fn analyse(&mut self, expr: &Expr) -> Option<Dependence> {
         let args: Vec<Option<Dependence>> = match expr.op {
             Op::Len(_) | Op::Index(_) => {
                 // Lengths are constants, unless a selection below depends on live values, which widens the coupling.
@@ -139,7 +153,7 @@ impl<'g> Analysis<'g> {
             Op::Value(value) => {
                 let forwards = &self.train.forwards;
                 let pass = forwards.iter().position(|f| f.outputs.iter().any(|(_, output)| *output == value))?;
-                return Some(Dependence { over: Coupling::Response, pass: (pass, forwards[pass].rollout) });
+                return Some(Dependence { over: Coupling::Response, pass, rollout: forwards[pass].rollout });
             }
             _ => expr.args.iter().map(|arg| self.dependence(*arg)).collect(),
         };
@@ -148,7 +162,7 @@ impl<'g> Analysis<'g> {
             let between_passes = if a.pass == b.pass { Coupling::Response } else { Coupling::Row };
             Dependence { over: between_passes.max(a.over).max(b.over), ..a }
         })?;
-        dependence.over = dependence.over.max(self.coupling_of_op(&expr.op, dependence.pass.1));
+        dependence.over = dependence.over.max(self.coupling_of_op(&expr.op, dependence.rollout));
         if self.has_live_lengths(expr, &args) {
             dependence.over = Coupling::All;
         }

@@ -1,4 +1,7 @@
 //! The job and the findings of `rlhf doctor`, which compares each optimised kernel with its fallback on this machine.
+//!
+//! A faulty kernel may crash or hang its process. So before each part of a check, the process reports a *provisional*
+//! finding, which stands if nothing follows it.
 
 use std::collections::BTreeMap;
 
@@ -111,7 +114,7 @@ impl Verdict {
 }
 
 impl Finding {
-    /// This provisional finding, for a check that did not end in time.
+    /// Completes a provisional finding whose check did not end in time.
     pub fn hung(self) -> Finding {
         Finding {
             verdict: match self.verdict {
@@ -122,7 +125,7 @@ impl Finding {
         }
     }
 
-    /// This provisional finding, for a check that ended for this reason.
+    /// Completes a provisional finding with the reason why its check has no result.
     pub fn because(self, detail: String) -> Finding {
         Finding { detail: Some(detail), ..self }
     }
@@ -134,8 +137,13 @@ pub fn fallbacks(findings: &[Finding]) -> Fallbacks {
         let of_path = findings.iter().filter(|f| f.fast_path.as_ref() == Some(name));
         let verdicts: Vec<Verdict> = of_path.map(|finding| finding.verdict).collect();
         let is_slower = verdicts.contains(&Verdict::Slower) && !verdicts.contains(&Verdict::Agrees);
-        let faulty = verdicts.iter().any(|v| v.is_faulty()).then_some(Reason::Faulty);
-        Some((name.clone(), faulty.or(is_slower.then_some(Reason::Slower))?))
+        if verdicts.iter().any(|verdict| verdict.is_faulty()) {
+            Some((name.clone(), Reason::Faulty))
+        } else if is_slower {
+            Some((name.clone(), Reason::Slower))
+        } else {
+            None
+        }
     };
 
     let names = findings.iter().filter_map(|f| f.fast_path.as_ref());

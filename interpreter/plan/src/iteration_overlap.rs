@@ -29,8 +29,10 @@ pub(crate) struct CallPair {
     update: Option<NodeId>,
 }
 
-/// A reallocation for the next iteration, right after the update of its weights. Just before their use it would have to wait
-/// for a later `train` call on the sending ranks.
+/// A reallocation that sends new weights to a `reader` in the next iteration, right after their `update`.
+///
+/// A reallocation normally runs just before its reader. But by then the sending ranks would be busy with a later
+/// `train` call, and the reader would have to wait for it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prefetch {
     pub update: NodeId,

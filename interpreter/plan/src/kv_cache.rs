@@ -13,7 +13,8 @@ pub const ROUND: usize = 8;
 /// Tokens of a prefill chunk of one response on a GPU.
 pub const GPU_CHUNK_TOKENS: usize = 2048;
 
-/// Stragglers keep their prompts cached, so more prompts are live than whole groups would have: up to this many times more.
+/// A prompt stays cached until its slowest response ends. So more prompts are cached than if each group ended together,
+/// by up to this factor.
 const STRAGGLERS: usize = 3;
 
 /// The size of a KV cache on each rank of a call.
@@ -67,7 +68,8 @@ pub struct LayerGroups {
 /// The attention layers of a pipeline stage.
 #[derive(Clone, Copy, Debug)]
 pub struct CachedLayers {
-    /// The layers whose keys and values make a token of [`CacheSize::tokens`].
+    /// The number of layers that defines the unit of [`CacheSize::tokens`]: one token there is the keys and values of
+    /// one position in this many layers.
     pub per_token: usize,
     /// The most layers with full attention that any stage has.
     pub full: usize,
@@ -78,7 +80,8 @@ pub struct CachedLayers {
 }
 
 impl LayerGroups {
-    /// The largest groups that pad neither kind of layer by more than an eighth.
+    /// Chooses the largest group size that wastes little: rounding up to whole groups may add at most an eighth to the
+    /// layers with full attention, and to those with a window.
     pub fn new(layers: CachedLayers, page: usize) -> LayerGroups {
         let counts = [layers.full, layers.windowed];
         let pads_little = |size: &usize| counts.iter().all(|count| count.next_multiple_of(*size) <= count + count / 8);

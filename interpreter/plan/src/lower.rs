@@ -3,6 +3,10 @@
 //! All ranks walk the calls in one global order, and each records its part. A call is preceded by the inputs that the rank
 //! lacks, and followed by sends to sections outside its mesh. So a rank receives as late as it can, disjoint meshes overlap, and
 //! every wait is for something earlier in that order: the lists cannot deadlock.
+//!
+//! A *section* is a range of ranks that take part in the same model calls. A *copy* is a model's weights in one
+//! sharding, and it is *refreshed* by a reallocation from the copy that is trained. The *refill* node is the condition
+//! of `rounds:`; the list is repeated up to that node until enough rows satisfy it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -115,7 +119,8 @@ impl<'g> Lowering<'g> {
         self.prefetched = prefetches.map(|Prefetch { update, reader }| (copy(reader), update)).collect();
     }
 
-    /// The sections. A reward gets none of its own, which would hold a copy of all responses.
+    /// Divides the ranks into sections at the ends of every mesh. The meshes of rewards are ignored, because a section
+    /// made for a reward would need its own copy of all responses.
     fn sections(&self) -> Vec<Range<usize>> {
         let mut bounds = BTreeSet::from([0, self.placement.ranks]);
         for id in self.graph.dag.order().filter(|id| !self.is_reward(*id)) {
@@ -171,9 +176,12 @@ impl<'g> Lowering<'g> {
         self.graph.dag.order().count()
     }
 
-    /// Schedules reallocations. A copy is refreshed just before its first use, a stale one just after its last: its ranks then
-    /// wait for the training of the previous iteration, and sample during that of this one. A call that `rounds:` repeats uses its copy
-    /// up to the condition. A prefetched copy is refreshed just after its source's update.
+    /// Schedules the reallocations, each as (node that it precedes, source copy, target copy).
+    ///
+    /// * An ordinary copy is refreshed just before its first use.
+    /// * A stale copy is refreshed just after its last use. Its ranks then wait only for the previous iteration's
+    ///   training, and sample during this one's. Under `rounds:`, the copy counts as used up to the refill node.
+    /// * A prefetched copy is refreshed just after its source is updated.
     fn moves(&self, order: &[NodeId]) -> Vec<(NodeId, CopyId, CopyId)> {
         let is_late = |copy: &CopyId| self.copies.get(*copy).late;
         let position = |update: &NodeId| order.iter().position(|id| id == update);
@@ -188,9 +196,15 @@ impl<'g> Lowering<'g> {
 
         for (index, id) in order.iter().enumerate() {
             let due = refreshed_after.iter().filter(|(_, last)| **last + 1 == index).map(|(copy, _)| *copy);
-            let read = self.copies.used_by(*id);
-            let read = read.filter(|copy| !is_late(copy) && fresh.insert(*copy));
-            for copy in due.chain(read) {
+            let mut to_refresh: Vec<CopyId> = due.collect();
+            for copy in self.copies.used_by(*id).filter(|copy| !is_late(copy)) {
+                let is_first_use = fresh.insert(copy);
+                if is_first_use {
+                    to_refresh.push(copy);
+                }
+            }
+
+            for copy in to_refresh {
                 let source = self.copies.source.get(&self.copies.get(copy).model);
                 let source = source.filter(|source| **source != copy);
                 moves.extend(source.map(|source| (*id, *source, copy)));
@@ -220,6 +234,7 @@ impl<'g> Lowering<'g> {
         }
     }
 
+    /// The instructions of one rank for the step or for an evaluation.
     fn list(&self, scope_plan: &ScopePlan, rank: usize) -> Vec<Instruction> {
         let section = self.sections.iter().position(|s| s.contains(&rank));
         let Some(needed) = section.map(|s| &scope_plan.needed[s]) else {
@@ -245,7 +260,7 @@ impl<'g> Lowering<'g> {
             if self.refill == Some(*id) {
                 // A refill repeats the list up to here, so all pending messages are received first.
                 let earlier = scope_plan.order.iter().take_while(|earlier| *earlier != id);
-                earlier.filter(|earlier| needed[earlier.0 as usize]).for_each(|earlier| list.get(*earlier));
+                earlier.filter(|earlier| needed[earlier.0 as usize]).for_each(|earlier| list.ensure_present(*earlier));
                 list.call(*id);
             } else if self.mesh(*id).is_some() {
                 list.call(*id);
@@ -260,7 +275,7 @@ impl<'g> Lowering<'g> {
         let carries_state = |id: &&NodeId| self.graph.dag.node(**id).kind.carries();
         let results = scope_plan.order.iter().filter(|id| needed[id.0 as usize]);
         for id in results.clone().filter(carries_state).chain(results) {
-            list.get(*id);
+            list.ensure_present(*id);
         }
         self.with_offloads(list.instructions, rank)
     }
@@ -325,7 +340,8 @@ impl<'g> Lowering<'g> {
     fn uses(&self, instruction: &Instruction, copy: CopyId) -> bool {
         match instruction {
             Instruction::Call(id) => self.copies.used_by(*id).any(|used| used == copy),
-            // A source is read where it is. Reloaded with its optimizer, it would take the memory of the call that follows.
+            // Only the target must be on the device. The source is read from host memory, since reloading it with its
+            // optimizer state would take memory that the next call needs.
             Instruction::Reallocate { to, .. } => *to == copy,
             _ => false,
         }
@@ -351,14 +367,14 @@ impl ListBuilder<'_, '_> {
     /// Emits a call, after its inputs.
     fn call(&mut self, id: NodeId) {
         for input in self.lowering.needs.inputs(id) {
-            self.get(*input);
+            self.ensure_present(*input);
         }
         self.is_present[id.0 as usize] = true;
         self.instructions.push(Instruction::Call(id));
     }
 
     /// Computes or receives a node's results, unless they are present.
-    fn get(&mut self, id: NodeId) {
+    fn ensure_present(&mut self, id: NodeId) {
         if self.is_present[id.0 as usize] {
             return;
         }
@@ -366,7 +382,7 @@ impl ListBuilder<'_, '_> {
             return self.call(id);
         }
         for read in self.lowering.needs.lengths(id) {
-            self.get(*read);
+            self.ensure_present(*read);
         }
         self.is_present[id.0 as usize] = true;
         let senders = self.lowering.senders(id, self.rank);

@@ -43,6 +43,7 @@ impl ReducedSizes {
     pub fn for_free(&self, rank: usize, free: u64) -> Option<(u64, &MemorySizes)> {
         let shortfall = self.expected_free.get(rank)?.saturating_sub(free);
         if shortfall <= TOLERATED {
+            // Only the `unfused` table has an entry for 0. For the main table this returns `None`.
             return Some((0, self.by_shortfall.get(&0)?));
         }
         Some((shortfall, self.by_shortfall.range(shortfall..).next()?.1))

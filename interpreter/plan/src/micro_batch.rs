@@ -2,6 +2,9 @@
 //!
 //! The runtime runs exactly these passes and the planner prices them, so no other code splits rows. Every replica knows all
 //! lengths, and derives the same number of passes without communication.
+//!
+//! A *group* is the responses to one prompt. A *share* is the part of a batch that one replica computes; under context
+//! parallelism, `cp` replicas compute a share together.
 
 use crate::coupling::Coupling;
 use crate::layout::Layout;
@@ -68,8 +71,10 @@ impl Budget {
         }
     }
 
-    /// The limit of passes without a gradient, which need little memory per token. Every part of a group recomputes the prompt,
-    /// so the responses get as many tokens as the `longest_prompt` has, up to `tokens`.
+    /// The limit of passes without a gradient: `tokens`, or more if prompts are long.
+    ///
+    /// A group that is split computes its prompt again in every pass. Such passes need little memory per token, so the
+    /// limit is raised to hold the longest prompt and `min(longest_prompt, tokens)` response tokens.
     pub fn of_scoring(layout: &Layout, tokens: usize, longest_prompt: usize) -> Budget {
         Budget::of(layout, tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens))))
     }
@@ -169,6 +174,7 @@ pub fn split(lengths: &impl Lengths, responses: &[usize], budget: Budget, stages
     let mut passes = vec![];
     for run in runs(&parts, limit, size) {
         match run {
+            // One prompt with its responses exceeds the limit. Split the responses; each pass repeats the prompt.
             [part] if !budget.whole_groups && size(part) > limit => {
                 let capacity = limit.saturating_sub(lengths.prompt(part[0] / lengths.group()));
                 passes.extend(runs(part, capacity, |r| lengths.response(*r)).map(<[_]>::to_vec));

@@ -94,13 +94,18 @@ fn metrics(graph: &Graph, scope: Scope) -> &[Metric] {
     }
 }
 
-/// The value that `samples.jsonl` shows as the reward of a rollout's responses: the one that the metric `reward` averages, else
-/// the first external reward, else the first number bound per response. In an evaluation the metric may be `held_reward`.
+/// The value that `samples.jsonl` shows as the reward of a rollout's responses. It is the first of these that has one
+/// number per response:
+///
+/// * the value that the metric `reward` or `held_reward` averages;
+/// * the result of an external reward, or the reward of the rollout's environment;
+/// * any other binding.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let sampler = graph.dag.order().find(|id| graph.dag.node(*id).kind.rollout() == Some(rollout))?;
     let scope = graph.dag.node(sampler).scope;
 
-    // In the step, a draft may earn the reward of its revision. No rollout earns that of an unrelated one.
+    // The reward must not come from an unrelated rollout. In the step it may come from a derived one, as when a draft
+    // is credited with the reward of its revision.
     let earning = if scope == Scope::Step { derived_rollouts(graph, sampler) } else { BTreeSet::from([rollout]) };
     let is_candidate = |value| {
         let sources = source_rollouts(graph, [value]);
@@ -157,13 +162,15 @@ fn derived_rollouts(graph: &Graph, sampler: NodeId) -> BTreeSet<RolloutId> {
     readers.into_iter().filter_map(|id| graph.dag.node(id).kind.rollout()).collect()
 }
 
-/// The rollouts whose responses some values are computed from, and those that they are selections of.
+/// The rollouts that `values` are computed from. The search follows data edges backwards, through selections, and stops
+/// at `generate` calls.
 pub fn source_rollouts(graph: &Graph, values: impl IntoIterator<Item = ValueId>) -> BTreeSet<RolloutId> {
     let mut sources = BTreeSet::new();
     let mut seen = BTreeSet::new();
     let mut stack = vec![];
     for value in values {
         let Some(id) = graph.node_of(value) else { continue };
+        // A `train` node may run several forward passes. For an output of one, start from that pass's rollout alone.
         let mut forwards = graph.dag.node(id).kind.forwards().iter();
         match forwards.find(|forward| forward.outputs.iter().any(|(_, output)| *output == value)) {
             Some(forward) => {
@@ -216,10 +223,11 @@ struct Producers<'g> {
     graph: &'g Graph,
     values: BTreeMap<ValueId, NodeId>,
     rollouts: BTreeMap<RolloutId, NodeId>,
-    /// Sources of an axis's length: the nodes that load its rows or produce its tokens, and the values that select a subset of
-    /// rows.
+    /// The node that loads the rows along each row axis.
     loads: BTreeMap<AxisId, NodeId>,
+    /// The nodes that create each token axis, and each other axis that a selection introduces.
     tokens: BTreeMap<AxisId, Vec<NodeId>>,
+    /// For each axis made by `rows … where` or `top`, the values that decide which elements it keeps.
     parts: BTreeMap<AxisId, BTreeSet<ValueId>>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Both follow from lengths alone, never from timing, so a run repeats exactly. A replica computes each prompt of its responses,
 //! so groups are split only where that pays.
+//!
+//! A *group* is the responses to one prompt, a *share* is one replica's part of a batch, and a share's *load* is its
+//! tokens.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -41,6 +44,8 @@ pub fn partition(lengths: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize
     let mean = groups.iter().map(|(size, _)| size.0).sum::<usize>() / shares;
     let is_improvement = |new: usize, old: usize| new * (100 + GAIN_PERCENT) < old * 100;
 
+    // Begin with whole groups. Then split more and more of them, as long as a perfect balance would be noticeably
+    // better than the best partition so far.
     let mut best = Partition::new(lengths, &groups, shares, usize::MAX);
     for percent in WHOLE_PERCENT {
         if unit == Unit::Group || lengths.group() == 1 || !is_improvement(mean, best.fullest()) {
@@ -141,6 +146,7 @@ impl SamplingShares {
         replicas: usize,
         (prompt_tokens, limit): (usize, usize),
     ) -> SamplingShares {
+        // Split each group into as many equal parts as keeps the repeated prefill of its prompt cheap.
         let divisors = (1..=group).filter(|parts| group.is_multiple_of(*parts));
         let is_cheap = |parts: &usize| (group / parts).saturating_mul(limit) >= DECODED_PER_PREFILLED * prompt_tokens;
         let cheap = divisors.clone().filter(|parts| *parts <= replicas).rfind(is_cheap);
@@ -168,12 +174,14 @@ impl SamplingShares {
     }
 }
 
-/// The position of a response in `0..1`, in fixed point. Among `n` ranks, rank `⌊position · n⌋` holds its tokens.
+/// A number between 0 and 1, in fixed point, that decides which rank holds a response's tokens. Among `n` ranks it is
+/// rank `⌊slot · n⌋`, so the same slot serves any number of ranks: 0.6 means rank 1 of 2, and rank 2 of 4.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slot(pub u32);
 
 impl Slot {
-    /// The midpoint of the `index`th of `count` equal subintervals of the replica's interval.
+    /// The slot of response `index` of the `count` that a replica has. The range `0..1` is divided evenly among the
+    /// replicas, then among each one's responses, and the slot is the midpoint of the response's interval.
     pub fn new((index, count): (usize, usize), (replica, replicas): (usize, usize)) -> Slot {
         let numerator = (2 * (replica * count + index) + 1) as u128;
         Slot(((numerator << 31) / (count * replicas) as u128) as u32)

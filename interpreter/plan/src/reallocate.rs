@@ -3,6 +3,10 @@
 //! A rank copies from itself first, then from a rank of its machine. A block that a machine lacks enters it once, at a rank
 //! that needs it, and is forwarded from there. So traffic is minimal: every rank, and every machine, receives each missing
 //! element once. Of the replicas that hold a block, a rank keeps to few, since each pair of GPUs needs a communicator.
+//!
+//! A *tile* is a rectangle of a matrix that a rank holds or needs. Cutting a matrix along the edges of all tiles gives
+//! *cells*, each of which a rank holds entirely or not at all. A sender is chosen for each cell, and adjacent cells
+//! with the same route are merged into *pieces*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -269,6 +273,11 @@ fn within(bounds: &[u64], range: &Range<u64>) -> Range<usize> {
     bounds.partition_point(|bound| *bound < range.start)..bounds.partition_point(|bound| *bound < range.end)
 }
 
+/// The round in which sources send to targets.
+const DIRECT_ROUND: usize = 0;
+/// The round in which targets forward to other targets on their machine.
+const FORWARDING_ROUND: usize = 1;
+
 /// Pieces by sender and receiver.
 type Transfers = BTreeMap<(usize, usize), Vec<Piece>>;
 
@@ -287,11 +296,13 @@ struct SenderChoice<'m> {
 }
 
 impl SenderChoice<'_> {
+    /// Records a transfer for every target that needs the cell: from itself, from its machine, or else from another
+    /// machine.
     fn route(&mut self, cell: &Cell) -> Result<(), Gap> {
         let mut lacking: BTreeMap<usize, Vec<&Location>> = BTreeMap::new();
         for location in &cell.needs {
             match cell.has.iter().find(|source| source.rank == location.rank) {
-                Some(source) => self.send(0, cell, source, location),
+                Some(source) => self.send(DIRECT_ROUND, cell, source, location),
                 None => {
                     let machine = (self.machine_of)(location.rank);
                     lacking.entry(machine).or_default().push(location);
@@ -305,7 +316,7 @@ impl SenderChoice<'_> {
             if !local_sources.is_empty() {
                 for location in locations {
                     if let Some(from) = self.sender(local_sources.iter().copied(), location.rank) {
-                        self.send(0, cell, from, location);
+                        self.send(DIRECT_ROUND, cell, from, location);
                     }
                 }
                 continue;
@@ -325,18 +336,19 @@ impl SenderChoice<'_> {
             };
 
             *self.fetched.entry(entry.rank).or_default() += area(&cell.rows, &cell.columns);
-            self.send(0, cell, from, entry);
+            self.send(DIRECT_ROUND, cell, from, entry);
             for location in locations.iter().filter(|location| location.rank != entry.rank) {
-                self.send(1, cell, entry, location);
+                self.send(FORWARDING_ROUND, cell, entry, location);
             }
         }
         Ok(())
     }
 
-    /// Chooses the holder that sends to `receiver`. A new pair is connected only while the receiver has too few among the holders.
+    /// Chooses which of the `holders` of a cell sends it to `receiver`. Once `fan_in` of them send to that receiver,
+    /// the least loaded of those is reused, so that no further communicator is needed.
     fn sender<'c>(&mut self, holders: impl Iterator<Item = &'c Location>, receiver: usize) -> Option<&'c Location> {
         let (connected, others): (Vec<_>, Vec<_>) =
-            holders.partition(|holder| self.rounds[0].contains_key(&(holder.rank, receiver)));
+            holders.partition(|holder| self.rounds[DIRECT_ROUND].contains_key(&(holder.rank, receiver)));
         if connected.len() >= self.fan_in || others.is_empty() {
             return least_loaded(&self.sent, connected.into_iter());
         }

@@ -55,7 +55,8 @@ pub fn rehearse(graph: &Graph, placement: &Placement, programs: &[RankProgram]) 
     };
 
     let has_stale_copy = first.copies.iter().any(|copy| copy.late);
-    for _ in 0..2 + usize::from(has_stale_copy) {
+    let iterations = if has_stale_copy { 3 } else { 2 };
+    for _ in 0..iterations {
         for index in 0..graph.evals.len() {
             dry_run.run(Scope::Eval(index as u32))?;
         }
@@ -184,6 +185,7 @@ impl<'a> DryRun<'a> {
                     return Ok(false);
                 }
 
+                // This rank is the last to arrive. It runs the collective, and unblocks the others.
                 state.arrived.remove(&(instruction, group.0.start));
                 self.run_collective(state.scope, instruction, &group)?;
                 for other in group.ranks().filter(|other| *other != rank) {
@@ -279,7 +281,8 @@ impl<'a> DryRun<'a> {
             return Ok(());
         };
         let model = program.copy(*copy).model;
-        // The step reads the version it began with, and so does an evaluation. A step updates a model once.
+        // A call must read the version from the start of the step or evaluation, or the one before it if its copy is
+        // stale.
         let initial_version = self.started[model.0 as usize];
         let wanted = initial_version.saturating_sub(usize::from(program.copy(*copy).late));
         self.check_version(id, group, *copy, wanted)?;

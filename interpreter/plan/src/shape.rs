@@ -153,7 +153,9 @@ impl LayerTotals {
                 add(&mut self.mlps, param.elements());
             } else {
                 add(&mut self.mixers, param.elements());
-                add(&mut self.mixer_vectors, u64::from(!param.is_linear()) * param.elements());
+                if !param.is_linear() {
+                    add(&mut self.mixer_vectors, param.elements());
+                }
             }
             if param.stack.is_some() {
                 add(&mut self.routed, param.elements());
@@ -161,11 +163,12 @@ impl LayerTotals {
             self.has_bare_linears |= param.role == Role::BareLinear;
         }
 
-        add(&mut self.post_norms, norms[1].iter().chain(&norms[3]).count() as u64);
+        add(&mut self.post_norms, mixer.post_norm.iter().chain(&mlp.post_norm).count() as u64);
         add(&mut self.moe_layers, matches!(mlp.output, Output::Moe(_)).into());
         mixer.widths[1..].iter().for_each(|width| add(&mut self.values, *width as u64));
 
         for op in layer.ops() {
+            // The largest number of tensor-parallel shards that the op allows; `None` for linears and plain attention.
             let parts = match op {
                 Op::Linear(_) => None,
                 Op::Function(..) => Some(heads),
@@ -173,7 +176,7 @@ impl LayerTotals {
                     add(&mut self.attention_layers, 1);
                     let normed = op.qk_norm.map_or(0, |_| op.shape.queries() + op.shape.keys());
                     add(&mut self.qk_norm_inputs, normed as u64);
-                    op.norms_all_heads().then_some(1).or(op.is_gated.then_some(heads))
+                    if op.norms_all_heads() { Some(1) } else { op.is_gated.then_some(heads) }
                 }
                 Op::GatedDelta(op) => {
                     let delta = op.shape;
@@ -189,7 +192,7 @@ impl LayerTotals {
                     Some(delta.key_heads)
                 }
             };
-            // Every layout divides the attention heads, so any other limit decides.
+            // `tp` has to divide `heads` in any case, so a limit of `heads` gives way to any other limit.
             if self.parts.is_none_or(|known| known == heads as u64) {
                 self.parts = parts.map(|parts| parts as u64).or(self.parts);
             }
@@ -242,8 +245,8 @@ impl ModelShape {
             experts: routing.map_or(0, |routing| routing.experts as u64),
             mlps: totals.mlps,
             vectors: per_layer(totals.norms.saturating_add(mixer_vectors)),
-            last_norm: hidden * (1 + u64::from(config.norm.kind == NormKind::Layer)),
-            places: u64::from(config.encoding == Positions::Learned) * config.positions as u64 * hidden,
+            last_norm: if config.norm.kind == NormKind::Layer { 2 * hidden } else { hidden },
+            places: if config.encoding == Positions::Learned { config.positions as u64 * hidden } else { 0 },
             vocab: config.vocab as u64,
             positions: config.positions as u64,
             tied: config.tied,

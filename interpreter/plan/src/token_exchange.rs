@@ -1,9 +1,11 @@
 //! The chunks in which expert-parallel GPUs exchange a layer's tokens: one chunk travels while the experts compute another.
 
-/// The cost of a chunk's additional kernels, as the bytes that NVLink moves to the experts and back in their time.
+/// The overhead of one more chunk, expressed in bytes: its additional kernels take as long as sending this many bytes
+/// to the experts and back over NVLink.
 pub const CHUNK_COST: usize = 16 << 20;
 
-/// Maximum number of chunks. The first dispatch and the last return stay exposed, which is then a quarter of the bytes.
+/// Maximum number of chunks. Sending the first chunk and returning the last are *exposed*: no computation overlaps
+/// them. With four chunks that is a quarter of the traffic.
 const MAX_CHUNKS: usize = 4;
 
 /// The settings that decide into how many chunks an exchange is divided.
@@ -18,7 +20,8 @@ pub struct Chunking {
 }
 
 impl Chunking {
-    /// The number of chunks. `bytes` gives those of the largest sender, which may take a collective, and is called only if needed.
+    /// The number of chunks. `bytes` returns the most bytes that any rank sends. It is called only if needed, since it
+    /// may run a collective.
     pub fn chunks(self, bytes: impl FnOnce() -> usize) -> usize {
         if !self.is_on_gpu || self.has_nf4_experts {
             return 1;

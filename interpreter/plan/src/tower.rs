@@ -40,14 +40,16 @@ impl TowerShape {
         let linears = tower.projectors.iter().flat_map(|projector| &projector.linears);
         let of_projectors: f64 = linears.map(|linear| linear.inputs as f64 * linear.outputs as f64).sum();
 
-        let patches = tower.merge.pow(2) as f64;
+        let patches_per_token = tower.merge.pow(2) as f64;
+        // Pairs of tokens that attend to each other, summed over the blocks. A window limits a token to `side²` others.
         let pairs: f64 = tower
             .blocks
             .iter()
             .map(|block| block.window.map_or(images.pairs, |side| images.pairs.min(images.tokens * side.pow(2) as f64)))
             .sum();
 
-        // Attention with RoPE in f32 holds about 12 rows of the residual's width; the MLP has 3 and its own two.
+        // Peak activation elements per patch. Attention with RoPE in f32 holds about 12 vectors of the hidden size. The
+        // MLP holds 3 of them, and 2 of its inner size.
         let widest = tower
             .blocks
             .iter()
@@ -56,9 +58,10 @@ impl TowerShape {
 
         TowerShape {
             parameters: parameters as u64,
-            activations: (images.largest as f64 * patches * widest as f64) as u64,
-            products: (images.tokens * (patches * (parameters - of_projectors) + of_projectors)) as u64,
-            attention_products: (2.0 * pairs * patches * patches * tower.hidden as f64) as u64,
+            activations: (images.largest as f64 * patches_per_token * widest as f64) as u64,
+            // The projectors run once per token, and the rest of the tower once per patch.
+            products: (images.tokens * (patches_per_token * (parameters - of_projectors) + of_projectors)) as u64,
+            attention_products: (2.0 * pairs * patches_per_token * patches_per_token * tower.hidden as f64) as u64,
         }
     }
 }

@@ -1,7 +1,11 @@
 //! One rank's part of a resharding, in waves of bounded size.
 //!
-//! A round has as many waves as its busiest rank needs, and every transfer is spread evenly over them. So all links work in every
-//! wave, and a wave's buffers grow neither with the model nor with the number of ranks.
+//! A resharding has up to two *rounds*: sources send to targets, then targets forward within their machines. To bound
+//! the buffers, each round is divided into *waves*. A *bucket* is one message of a wave, and holds *pieces*: rectangles
+//! of weight matrices.
+//!
+//! A round has as many waves as its busiest rank needs, and every transfer is spread evenly over them. So all links
+//! work in every wave, and a wave's buffers grow neither with the model nor with the number of ranks.
 
 use std::collections::BTreeMap;
 
@@ -55,6 +59,8 @@ pub fn elements(pieces: &[Piece]) -> u64 {
     pieces.iter().map(Piece::size).sum()
 }
 
+/// The messages of `rank` in each wave of a round. A receiver repeats its sender's division into buckets, so that both
+/// agree on the messages without communication.
 fn waves(round: &[Transfer], rank: usize, wave_size: u64) -> Vec<Wave> {
     let remote: Vec<&Transfer> = round.iter().filter(|transfer| transfer.from != transfer.to).collect();
     let count = largest_load(&remote).div_ceil(wave_size);
@@ -71,6 +77,7 @@ fn waves(round: &[Transfer], rank: usize, wave_size: u64) -> Vec<Wave> {
             let bucket_size = total.div_ceil(count).max(wave_size / BUCKETS_PER_WAVE);
             let buckets_of = |index: usize| buckets(rectangles.iter().map(|pieces| pieces[index]), bucket_size);
 
+            // The pieces of all receivers are alike on the sender's side, so those of the first stand for all.
             if sender == rank {
                 for (wave, bucket) in buckets_of(0).into_iter().enumerate() {
                     waves[wave].sends.push((bucket, receivers.clone()));
@@ -143,11 +150,14 @@ fn buckets<'p>(pieces: impl Iterator<Item = &'p Piece>, size: u64) -> Vec<Bucket
             }
         }
     }
-    buckets.extend((!bucket.is_empty()).then_some(bucket));
+    if !bucket.is_empty() {
+        buckets.push(bucket);
+    }
     buckets
 }
 
-/// Splits a piece into strips of at most `width` columns. All LoRA adapters of a model are a single row.
+/// Splits a piece into strips of at most `width` columns. A single row can exceed a bucket: all LoRA adapters of a
+/// model are stored as one row.
 fn strips(piece: &Piece, width: u64) -> impl Iterator<Item = Piece> {
     piece.columns.clone().step_by(width as usize).map(move |start| {
         let skipped = start - piece.columns.start;

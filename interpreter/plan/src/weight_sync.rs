@@ -1,4 +1,6 @@
 //! The rules of weight sync with inference servers, which the ranks follow and the planner prices.
+//!
+//! A *probe* is a short request that checks whether a server computes with the weights that it was sent.
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::targets::Targets;

@@ -571,18 +571,23 @@ impl Graph {
 
     /// Upper bound on the responses in one update; `None` if that depends on the data.
     pub fn responses_per_update(&self, train: &Train) -> Option<usize> {
-        let rounds = self.refill.filter(|_| train.over.is_none()).map_or(1, |refill| refill.rounds);
+        let rounds = match self.refill {
+            Some(refill) if train.over.is_none() => refill.rounds,
+            _ => 1,
+        };
         let rows = train.minibatch.or(self.trained_rows(train).map(|rows| rows.saturating_mul(rounds)))?;
 
         let responses_per_row = |forward: &Forward| {
             let axes = self.rollout(forward.rollout).axes();
+            // `axes[0]` is the row axis. If it has one row per step, a row of the data counts once for each of its
+            // steps.
             let inner_axes = self.steps(axes[0]).into_iter().chain(axes.into_iter().skip(1));
             inner_axes.fold(1, |count: usize, axis| count.saturating_mul(self.most(axis).unwrap_or(1)))
         };
         Some(rows.saturating_mul(train.forwards.iter().map(responses_per_row).fold(0, usize::saturating_add)))
     }
 
-    /// The ragged axis of steps whose elements are the rows along `axis`.
+    /// If `axis` has one row for each step (or turn) of some split responses, the ragged axis of those steps.
     pub fn steps(&self, axis: AxisId) -> Option<AxisId> {
         match self.axis(axis).size {
             AxisSize::Steps(steps) => Some(steps),

@@ -1,7 +1,10 @@
 //! Analysis of the calls that run before their batch is complete, under `rounds:` and `stale:`.
 //!
-//! An input such as `x - mean(x)` changes as later rounds add rows. The queries here find such inputs, so that they can
-//! keep the values that the calls actually read.
+//! With `rounds:`, an iteration keeps adding batches of rows until enough of them satisfy a condition. Each batch is a
+//! *round*, the growing row axis is *refilled*, and the calls before the condition are *repeated* in every round.
+//!
+//! An input such as `x - mean(x)` changes as later rounds add rows. The queries here find such inputs, so that the
+//! runtime can keep the values that the calls actually read.
 
 use std::collections::BTreeSet;
 
@@ -48,6 +51,7 @@ impl Graph {
     /// Whether a per-row expression directly depends on other rows of the refilled batch.
     fn reads_other_rows(&self, id: ExprRef) -> bool {
         let expr = self.expr(id);
+        // The axes along which an element of the result depends on other elements, or on its own position.
         let operated_axes = match &expr.op {
             // Operands with a vocabulary axis are never materialised, so their reduction is kept instead.
             Op::OverVocabulary(..) if self.unfolded(id).iter().any(|part| self.is_round_statistic(*part)) => {

@@ -1,4 +1,8 @@
 //! `stale:`: the weight version that samples each token of a response.
+//!
+//! A token's *age* is the number of weight versions between its sampling and its use in training. With `stale: a..b`, a
+//! response is sampled over several iterations, one *slice* of its tokens in each. For example, with `stale: 0..3` and
+//! a limit of 16 tokens, tokens 0 to 3 have age 3, tokens 4 to 7 age 2, and the last four age 0.
 
 use serde::{Deserialize, Serialize};
 

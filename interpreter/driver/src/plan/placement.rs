@@ -232,7 +232,7 @@ fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) 
     let data = DataProfile::of(graph, folder, None, scripts);
     let calls = workload::calls(graph, &shapes, &data, on);
     let mut diagnostics = workload::too_long(&calls);
-    match advice::soon(&calls) {
+    match advice::quick_search(&calls) {
         Ok(best) => diagnostics.extend(advice::unavoidable(&calls, &best)),
         Err(closest) => diagnostics.push(advice::too_small(&calls, &closest)),
     }

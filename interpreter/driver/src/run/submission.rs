@@ -159,7 +159,7 @@ fn check_memory(run: &Validated, options: &RunOptions, shapes: &[ModelShape]) ->
     let calls = workload::calls(&run.graph, shapes, &data, &cluster);
 
     let findings = if options.placement.is_auto() {
-        let result = advice::soon(&calls).or_else(|_| search(&calls, &[], &SearchBudget::default()));
+        let result = advice::quick_search(&calls).or_else(|_| search(&calls, &[], &SearchBudget::default()));
         Vec::from_iter(result.err().map(|closest| advice::too_small(&calls, &closest)))
     } else {
         advice::check(&calls, &run.placement, &Forecast::new(&calls, &run.placement))

@@ -17,7 +17,7 @@ use crate::layout::{Layout, Mesh, Offload};
 use crate::logits::LogitsExchange;
 use crate::placement::Placement;
 
-/// Plans that [`soon`] tries.
+/// Plans that [`quick_search`] tries.
 const QUICK_SEARCH_PLANS: usize = 2_000;
 
 /// Thresholds, as fractions of an iteration: idle devices, a reward, one resharding, and reloading offloaded state.
@@ -50,7 +50,7 @@ pub fn unavoidable(calls: &Calls, result: &SearchResult) -> Vec<Diagnostic> {
 }
 
 /// A [`search`] of some hundredths of a second, to learn whether any plan fits.
-pub fn soon(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
+pub fn quick_search(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
     let budget = SearchBudget { plans: QUICK_SEARCH_PLANS, ..SearchBudget::default() };
     search(calls, &[], &budget)
 }
@@ -66,7 +66,7 @@ pub fn too_small(calls: &Calls, closest: &Forecast) -> Diagnostic {
     let trains = |node: &&Node| matches!(node.kind, NodeKind::Train(_));
     let mut nodes = graph.dag.order().map(|id| graph.dag.node(id));
     // Gradients and optimizer state are blamed on training, whichever call has the largest activations.
-    let trained = nodes.find(trains).filter(|_| resident > usage.activations);
+    let trained = if resident > usage.activations { nodes.find(trains) } else { None };
     let place = trained.map(|n| n.span).or(span(graph, &usage.largest));
 
     let message = format!(
@@ -78,7 +78,9 @@ pub fn too_small(calls: &Calls, closest: &Forecast) -> Diagnostic {
     );
     let mut remedies = model_remedies(graph, calls.costs.workload.dtype, &calls.costs.cluster.device);
     remedies.extend(["more devices", "a smaller checkpoint"]);
-    remedies.extend(trained.is_none().then_some("shorter responses"));
+    if trained.is_none() {
+        remedies.push("shorter responses");
+    }
     let help = to_need_less(&remedies);
     Diagnostic::error(Code::OutOfMemory, place.unwrap_or_default(), message)
         .help(format!("{}; {help}", memory_breakdown(usage)))
@@ -207,7 +209,8 @@ impl<'a> Advice<'a> {
         })
     }
 
-    /// A replicated call on the full devices that the plan omits, though it names others.
+    /// The name of a call that the user's `place` block omits, and whose model is therefore replicated on the devices
+    /// of `usage`. `None` if the block places no call at all.
     fn unplaced_call(&self, usage: &PeakMemory) -> Option<&str> {
         let lines = &self.graph.place.as_ref()?.calls;
         let replicated = self.calls.all().iter().filter(|call| {
@@ -219,11 +222,14 @@ impl<'a> Advice<'a> {
         (!lines.is_empty()).then_some(name)
     }
 
-    /// Settings with which a `train` call would fit.
+    /// Tries memory-saving settings on the `train` call `name`, and describes the first with which the plan fits.
     fn fitting_settings(&self, name: &str) -> Option<String> {
         let is_named = |call: &&Call| self.graph.dag.node(call.node).name == name;
         let call = self.calls.all().iter().find(is_named)?;
-        let mesh = *self.placement.mesh(call.node).filter(|_| call.trains())?;
+        if !call.trains() {
+            return None;
+        }
+        let mesh = *self.placement.mesh(call.node)?;
 
         let current = mesh.layout;
         let recompute = Layout { recompute: true, ..current };
@@ -251,7 +257,7 @@ impl<'a> Advice<'a> {
 
     /// A hint, if another plan fits.
     fn fitting_plan_hint(&self) -> Option<String> {
-        let result = soon(self.calls).ok()?;
+        let result = quick_search(self.calls).ok()?;
         let peak = result.best.peak()?.total();
         let peak = number::bytes(peak);
         Some(format!("`rlhf plan` finds a plan that needs {peak}"))
@@ -299,7 +305,7 @@ impl<'a> Advice<'a> {
             // The call that needs the weights follows on the same devices.
             let mut calls = calls.iter().filter(|s| s.first == span.first);
             let first = calls.clone().next();
-            // Stale weights are for the next iteration.
+            // If no call follows, the weights are for the first call of the next iteration.
             let at = calls.find(|s| s.start >= span.end).or(first);
             let at = at.map(|s| self.at(&s.name, "on"));
             let hint = Diagnostic::hint(Code::ReallocHeavy, at.unwrap_or_default(), message);
@@ -399,6 +405,6 @@ fn memory_breakdown(usage: &PeakMemory) -> String {
 }
 
 fn rate(number: f64) -> String {
-    let digits = usize::from(number < 10.0);
+    let digits = if number < 10.0 { 1 } else { 0 };
     format!("{number:.digits$}")
 }

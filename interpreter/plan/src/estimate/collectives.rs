@@ -84,11 +84,14 @@ fn latency(cluster: &Cluster, size: usize, local: usize) -> f64 {
         return 2.0 * (intra_node + (size - local) as f64 * device.between.latency);
     }
 
-    match device.profile {
-        _ if local < size => Link::steps(size) * device.between.latency,
+    let spans_machines = local < size;
+    if spans_machines {
+        Link::steps(size) * device.between.latency
+    } else if device.profile.is_some() && size > 1 {
         // A profile measures the latency of a whole collective.
-        Some(_) if size > 1 => device.inside.latency,
-        _ => Link::steps(size) * device.inside.latency,
+        device.inside.latency
+    } else {
+        Link::steps(size) * device.inside.latency
     }
 }
 

@@ -1,4 +1,9 @@
 //! The time of a call in a layout: the passes of its slowest replica, with their communication and the host's work between them.
+//!
+//! Times are built up in three levels. [`Roofline`] gives the computation of one layer on one rank. `CallCost::layer`
+//! adds the collectives inside that layer. `CallCost::pipeline` sums over layers, stages and micro-batches.
+//! Communication is *exposed* where no computation hides it. An *agreement* is a small collective by which the ranks of
+//! a call coordinate.
 
 use rlhf_graph::{Base, Dtype, ModelId, NodeKind, Scope};
 
@@ -106,8 +111,11 @@ impl Costs<'_> {
             }
             Work::Train(_, head, updates) => {
                 let passes = passes();
-                let extra_forwards = limits.extra_forwards * f64::from(passes.is_split)
-                    + f64::from(shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1));
+                // A coupled loss and an MoE's balance loss each need a forward pass over the minibatch before its gradient.
+                let mut extra_forwards = if passes.is_split { limits.extra_forwards } else { 0.0 };
+                if shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1) {
+                    extra_forwards += 1.0;
+                }
                 let offloaded = match layout.offload {
                     Some(Offload::Optimizer) => self.offloaded_step(model, &layout),
                     _ => 0.0,
@@ -120,18 +128,21 @@ impl Costs<'_> {
         decoder_seconds + shape.passes.tower.map_or(0.0, |_| self.uncached_prompts(work, &layout) * cost.shard.tower())
     }
 
-    /// The number of prompts whose images a rank has to encode. It caches the features of prompts that it sampled, and a trained model
-    /// shares them with its reference.
+    /// The number of prompts whose images a rank has to encode. A rank caches the image features of the prompts that it
+    /// sampled, and a trained model shares that cache with its reference. So later calls encode only the prompts that
+    /// were sampled elsewhere.
     fn uncached_prompts(&self, work: Work, layout: &Layout) -> f64 {
         let graph = self.workload.graph;
         let samples =
             graph.order(Scope::Step).into_iter().any(|id| matches!(graph.dag.node(id).kind, NodeKind::Generate { .. }));
         let sampled_elsewhere = 1.0 - (layout.tp * layout.pp) as f64 / self.cluster.ranks() as f64;
         match work {
-            Work::Generate(batch) => batch.own(layout.dp).prompts,
-            Work::Score(batch, _) => sampled_elsewhere * batch.own(layout.batch_shards()).prompts,
+            Work::Generate(batch) => batch.largest_share(layout.dp).prompts,
+            Work::Score(batch, _) => sampled_elsewhere * batch.largest_share(layout.batch_shards()).prompts,
             Work::Train(batch, _, updates) => {
-                updates * batch.own(layout.batch_shards()).prompts * if samples { sampled_elsewhere } else { 1.0 }
+                updates
+                    * batch.largest_share(layout.batch_shards()).prompts
+                    * if samples { sampled_elsewhere } else { 1.0 }
             }
             Work::Reward(_) => 0.0,
         }
@@ -165,6 +176,8 @@ impl CallCost<'_> {
         &self.shard.layout
     }
 
+    /// Seconds that one replica samples: gathering its weights under ZeRO-3, prefill, decoding, and the host's work on
+    /// the responses.
     fn generate(&self, replica: &Sampling, logits: LogitsExchange) -> f64 {
         let is_host = self.cluster.device.is_host();
         let largest = if is_host { memory::CPU_PREFILL_TOKENS } else { memory::GPU_PREFILL_TOKENS };
@@ -211,12 +224,13 @@ impl CallCost<'_> {
         let layout = self.layout();
         let backward_share = self.share_of(Op::Backward);
         let backward = |pass| {
-            let recomputation = f64::from(layout.recompute) * self.layer(Op::Forward, pass);
+            let recomputation = if layout.recompute { self.layer(Op::Forward, pass) } else { 0.0 };
             recomputation + self.layer(Op::Backward, pass)
         };
 
-        let reduction = self.adapters.map_or(self.layer_among_replicas(), |_| 0.0);
-        let per_pass = f64::from(layout.zero >= 2) * reduction;
+        let reduction = if self.adapters.is_some() { 0.0 } else { self.layer_among_replicas() };
+        // From ZeRO-2 on, gradients are sharded, so every backward pass reduces them.
+        let per_pass = if layout.zero >= 2 { reduction } else { 0.0 };
         let seconds = self.pipeline(passes, passes.stalls, |pass| StageCost {
             layer: self.overlapped(self.layer(Op::Forward, pass), self.weight_gather())
                 + self.overlapped(backward(pass), self.weight_gather() + per_pass),
@@ -265,11 +279,16 @@ impl CallCost<'_> {
 
     /// Seconds to bring a replica the tokens and values of its responses.
     fn messages(&self, passes: &Passes) -> f64 {
-        f64::from(self.cluster.ranks() > 1) * passes.count * passes.mean.outputs * MESSAGES_PER_TOKEN
+        if self.cluster.ranks() <= 1 {
+            return 0.0;
+        }
+        passes.count * passes.mean.outputs * MESSAGES_PER_TOKEN
     }
 
-    /// Seconds of micro-batches through all pipeline stages, which idle as if they filled and drained `fills` times. `cost` prices
-    /// one rank's part of a pass.
+    /// Seconds of all micro-batches through the pipeline: the slowest stage's time for each, plus the pipeline bubble.
+    ///
+    /// `fills` is the size of the bubble, where 1 means filling and draining the pipeline once. `cost` prices one
+    /// rank's part of a pass.
     fn pipeline(&self, passes: &Passes, fills: f64, cost: impl Fn(PassWork) -> StageCost) -> f64 {
         let stages = |pass: PassWork| self.stages(&cost(pass * (self.layout().cp as f64).recip()));
         let steady = passes.count * stages(passes.mean).1;
@@ -322,7 +341,8 @@ impl CallCost<'_> {
             traffic += collectives * self.group(layout.tp, layout.cp).all_gather(bytes);
         }
 
-        let kernels = self.share_of(op) * self.shard.kernels(op) + f64::from(layout.tp > 1) * all_reduces;
+        let collective_kernels = if layout.tp > 1 { all_reduces } else { 0.0 };
+        let kernels = self.share_of(op) * self.shard.kernels(op) + collective_kernels;
         // An MoE is captured only with its bf16 kernels.
         let is_captured =
             op == Op::Decode && !device.is_host() && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
@@ -353,7 +373,7 @@ impl CallCost<'_> {
             1 => (2.0, dense + self.shard.expert_matmuls(pass.tokens, size)),
             _ => (1.0, dense),
         };
-        let weight_gradients = f64::from(self.adapters.is_none()) * INPUT_PROJECTIONS * matmuls;
+        let weight_gradients = if self.adapters.is_none() { INPUT_PROJECTIONS * matmuls } else { 0.0 };
         if !layout.sp {
             return self.overlap_saving(weight_gradients, blocks * all_reduce);
         }
@@ -406,8 +426,11 @@ impl CallCost<'_> {
         let Layout { tp, pp, .. } = *self.layout();
         let group = self.group(1, tp);
         let bytes = step.tokens * (self.shard.shape.vocab * F32) as f64;
+        if self.cluster.device.is_host() {
+            return CPU_STEP_COLLECTIVES * group.latency;
+        }
+
         match exchange {
-            _ if self.cluster.device.is_host() => CPU_STEP_COLLECTIVES * group.latency,
             LogitsExchange::AllGather => group.all_gather(bytes),
             LogitsExchange::AllToAll => {
                 // Tokens are summed after every step, and log-probabilities after every round.

@@ -2,6 +2,9 @@
 //!
 //! With the lengths of a run they equal its [`RankCounts`](crate::counts::RankCounts), unless minibatches are shuffled or rows are
 //! left out of a loss. Activations are not counted: a pass packs equal prefixes once, so their size depends on the tokens.
+//!
+//! A *share* is the part of a batch that one data-parallel replica computes. Replicas that communicate within a pass
+//! must run equally many passes, so one with fewer adds *fillers*: dummy passes of two tokens.
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::layers::{Layer, Param};
@@ -75,6 +78,8 @@ struct SharePasses {
     updates: u64,
 }
 
+/// Counts the passes of each share of the call at `index`, by building the micro-batch schedules that the runtime
+/// would.
 fn shares(
     calls: &Calls,
     workload: &Workload,
@@ -107,6 +112,8 @@ fn shares(
             let tokens = tokens.sum::<usize>() as u64 + 2 * (count - without_fillers as u64);
 
             let extra_forwards = train.map_or(0, |train| {
+                // A minibatch in several parts takes one more forward pass if the loss couples the parts, and one more
+                // to count the routing for an MoE's balance loss.
                 let is_coupled = match Coupling::of(graph, train) {
                     Coupling::Response => false,
                     Coupling::Row => !schedule.has_whole_groups,
@@ -119,8 +126,10 @@ fn shares(
 
             share.forward += epochs * (1 + extra_forwards) * count;
             share.tokens += epochs * (1 + extra_forwards) * tokens;
-            share.backward += epochs * u64::from(train.is_some()) * count;
-            share.updates += epochs * u64::from(train.is_some());
+            if train.is_some() {
+                share.backward += epochs * count;
+                share.updates += epochs;
+            }
         }
     }
     shares
@@ -167,22 +176,23 @@ impl Traffic {
             (false, true) => 0,
             (false, false) => table,
         };
-        let first_stage_elements = u64::from(shard.is_first()) * (table + shape.places);
-        let last_stage_elements = u64::from(shard.is_last()) * (shape.last_norm + head);
+        let first_stage_elements = if shard.is_first() { table + shape.places } else { 0 };
+        let last_stage_elements = if shard.is_last() { shape.last_norm + head } else { 0 };
 
+        let exchanges_tied_gradient = is_tied && shard.is_first() != shard.is_last();
         let ranks = layout.ranks() as u64;
         let lora = workload.graph.model(model).lora.as_ref();
         Traffic {
             layers: shard.layers(config).len() as u64,
             layer_bytes: shard.layers(config).map(layer).sum(),
             end_bytes: ring_bytes(first_stage_elements, layout.dp) + ring_bytes(last_stage_elements, layout.dp),
-            tied_bytes: u64::from(is_tied && shard.is_first() != shard.is_last()) * table * F32,
+            tied_bytes: if exchanges_tied_gradient { table * F32 } else { 0 },
             adapter_bytes: lora.map(|lora| 2 * (ranks - 1) * memory::adapters(shape, lora) * F32 / ranks),
         }
     }
 
     fn counts(&self, layout: &Layout, passes: &SharePasses) -> ExpectedCounts {
-        let gathering_passes = u64::from(layout.zero == 3 && layout.dp > 1) * (passes.forward + passes.backward);
+        let gathering_passes = if layout.zero == 3 && layout.dp > 1 { passes.forward + passes.backward } else { 0 };
         // Gradients are reduce-scattered; then either they or the updated weights are all-gathered.
         let layer_collectives = match layout.zero {
             0 | 1 => 2 * passes.updates,

@@ -44,22 +44,24 @@ impl Decoding {
             return None;
         };
 
+        // Count the responses and prompts that one replica has in its cache at the same time.
         let model = &call.model?;
         let shape = &workload.shapes[model.0 as usize];
         let width = calls.width(call);
-        let replica_batch = batch.own(layout.dp).open(graph.staleness(graph.dag.node(call.node)));
-        let rows = replica_batch.together(layout, &workload.limits).responses().round();
+        let replica_batch = batch.largest_share(layout.dp).in_flight(graph.staleness(graph.dag.node(call.node)));
+        let rows = replica_batch.decoded_at_once(layout, &workload.limits).responses().round();
         let episodes = with.as_ref().and_then(|with| graph.rewards[with.env.0 as usize].workers);
         let responses = episodes.map_or(rows, |n| replica_batch.responses().min(n as f64)) as usize;
         let prompts = kv_cache::live_prompts(replica_batch.prompts as usize, replica_batch.group as usize, responses);
 
+        // Convert such counts to a cache size, in whole pages.
         let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(replica_batch.response as usize) };
         let layers = shape.cached_layers(layout.pp);
         let groups = LayerGroups::new(layers, page);
         let is_partial = graph.staleness(graph.dag.node(call.node)).slices() > 1;
         let response_pages = groups.response_pages(
             replica_batch.response.ceil() as usize,
-            usize::from(is_partial) * kv_cache::GPU_CHUNK_TOKENS,
+            if is_partial { kv_cache::GPU_CHUNK_TOKENS } else { 0 },
         );
         let size = |prompts: usize, responses: usize| {
             let pages = prompts.saturating_mul(groups.prompt_pages(replica_batch.prompt.ceil() as usize));
@@ -69,6 +71,7 @@ impl Decoding {
             }
         };
 
+        // The buffers beside the cache follow from the tokens of the largest prefill pass, and from the logits.
         let prefill = if is_host {
             memory::CPU_PREFILL_TOKENS as f64
         } else {
@@ -79,10 +82,11 @@ impl Decoding {
         };
 
         let step_rows = (rows as u64).div_ceil(if is_host { 1 } else { layout.pp as u64 });
-        // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
+        // On GPUs there is a CUDA graph with its own logits for all rows, half of them, a quarter, and so on. Together
+        // they take twice the memory of the largest.
         let logits = product(&[step_rows, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
 
-        // The first prefill samples after all its prompts at once.
+        // The first prefill samples a token for all of its prompts at once, which may be more rows than a step has.
         let sampled_rows = step_rows.max((rows / replica_batch.group) as u64);
         let whole_rows = match exchange {
             _ if is_host || layout.tp == 1 => 0,
@@ -119,7 +123,8 @@ impl Decoding {
         self.bytes(self.least)
     }
 
-    /// The largest cache in `available` bytes, and that of one response at least. Recurrent states take half of it at most.
+    /// The largest cache that fits in `available` bytes, but never less than one response needs. If memory is short,
+    /// recurrent states get at most half of it, and keys and values get the rest.
     pub fn capacity(&self, available: u64) -> CacheSize {
         let sequences = match self.state {
             0 => usize::MAX,
@@ -135,7 +140,8 @@ impl Decoding {
         CacheSize { tokens: ((token_bytes / self.bytes_per_token.max(1)) as usize).max(self.least.tokens), sequences }
     }
 
-    /// A capacity with what the runtime needs to lower it for longer prompts.
+    /// Bundles a capacity with the cost of prefill tokens, so that the runtime can shrink the cache if prompts are
+    /// longer than planned.
     pub fn budget(&self, capacity: CacheSize) -> CacheBudget {
         CacheBudget {
             capacity,

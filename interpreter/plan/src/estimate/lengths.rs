@@ -78,7 +78,8 @@ impl RolloutLengths {
         RolloutLengths { name: name.clone(), prompts, responses }
     }
 
-    /// Rollouts over the same prompts as branches of one tree. The first decides the prompts.
+    /// Merges rollouts over the same prompts, such as DPO's chosen and rejected responses, into one. Each group then
+    /// has the responses of all parts. The prompt lengths are those of the first part.
     pub(crate) fn side_by_side(parts: Vec<RolloutLengths>) -> RolloutLengths {
         let prompts = parts.first().map_or(vec![], |first| first.prompts.clone());
         let row = |prompt: usize| {
@@ -151,7 +152,7 @@ fn log_normal(prompts: usize, group: usize, mean: f64, limit: f64) -> Vec<u32> {
     let factors: Vec<f64> = (0..count).map(factor).collect();
     let lengths = |median: f64| factors.iter().map(move |f| (median * f).min(limit));
 
-    // Bisection; at the upper end every response is truncated.
+    // Find by bisection the median that gives the wanted mean. At the upper bound every response is truncated.
     let mut low = 0.0;
     let mut high = limit * 200.0;
     for _ in 0..40 {

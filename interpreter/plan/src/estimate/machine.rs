@@ -97,8 +97,10 @@ impl Machine {
         self.shared.iter().any(|s| s.network.is_some())
     }
 
-    /// Merges in newer measurements. Older ones of the same processor stay if they are of other models or dtypes, or on a single
-    /// machine of other numbers of ranks.
+    /// Merges a newer profile into this one. A profile of another processor replaces it entirely.
+    ///
+    /// Otherwise, older timings are kept for the models and dtypes that were not measured again. If both profiles are
+    /// of a single machine with the same cores, the measurements for other numbers of ranks are kept too.
     pub fn updated(self, mut newer: Machine) -> Machine {
         if self.processor != newer.processor {
             return newer;
@@ -158,6 +160,7 @@ impl Machine {
         cluster
     }
 
+    /// Replaces the cluster's intra-node and inter-node links by the measured ones, where there are any.
     fn set_links(&self, cluster: &mut Cluster) {
         let links = self.shared.iter().filter_map(|s| Some((s.ranks, s.link?)));
         if let Some((_, link)) = links.min_by_key(|(ranks, _)| ranks.abs_diff(cluster.devices)) {
@@ -168,7 +171,8 @@ impl Machine {
         if let Some(&Measurement { ranks, network: Some(Network { nodes, link }), .. }) = self.largest()
             && nodes * ranks > cluster.device.rack
         {
-            // More ranks divide the measured total. Fewer may each have an adapter of their own, and gain nothing.
+            // With more ranks per machine than were measured, they share the measured bandwidth. With fewer, a rank is
+            // assumed to be no faster, since it may be limited by its own network adapter.
             let share = (ranks as f64 / cluster.devices as f64).min(1.0);
             cluster.device.between = Link { bandwidth: share * link.bandwidth, ..link };
         }

@@ -1,7 +1,9 @@
 //! Memory estimates per device, before anything is loaded.
 //!
-//! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call. The estimates
-//! are meant to be slightly high.
+//! *Static* memory is the weights, gradients, master weights and Adam moments of every weight copy on a device. On top
+//! of it come the activations of the largest call. The estimates are meant to be slightly high.
+//!
+//! In this file, the *tables* are the embedding and the LM head, and `width` is the bytes of one activation element.
 
 use std::collections::BTreeSet;
 
@@ -247,8 +249,11 @@ pub(crate) fn activation_bytes(workload: &Workload, model: ModelId, work: Work, 
         .saturating_add(in_flight_bytes(workload, model, kind, layout))
 }
 
-/// Bytes that a GPU holds during a call for reductions over the vocabulary: its replica's hidden states, and in training also
-/// their gradient, those of the calls without a gradient, and a chunk of logits of each.
+/// Bytes that a GPU holds during a call for reductions over the whole vocabulary, such as an exact KL.
+///
+/// A distribution is stored as final hidden states, and expanded to logits one chunk at a time. A forward call holds
+/// only its replica's hidden states. A `train` call holds its states, their gradient and a chunk of logits, and also
+/// the states and a chunk of every forward call that outputs a distribution.
 pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Layout) -> u64 {
     let graph = workload.graph;
     let reads_distribution =
@@ -262,7 +267,7 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
             return [0; 2];
         };
         let shape = &workload.shapes[model.0 as usize];
-        let replica_batch = batch.own(layout.dp);
+        let replica_batch = batch.largest_share(layout.dp);
         let tokens = (replica_batch.responses() * replica_batch.response) as u64;
         let states = product(&[tokens, shape.hidden, element_size(workload.dtype(model))]);
         [states, product(&[tokens, shape.vocab]).min(LOSS_LOGITS)]
@@ -277,7 +282,7 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
             // An adapted head is merged for these reductions, and gets a dense gradient.
             let shape = &workload.shapes[train.model.0 as usize];
             let is_merged = graph.lora(train.model).is_some_and(changes_tables);
-            let head = product(&[is_merged.into(), shape.vocab, shape.hidden, F32 + width]);
+            let head = if is_merged { product(&[shape.vocab, shape.hidden, F32 + width]) } else { 0 };
             let of_training = [states, states, logits * (F32 + width), head];
             let scored = graph.dag.order().filter(is_scored).map(sizes);
             let scored = scored.flat_map(|[states, logits]| [states, logits * F32]);
@@ -288,9 +293,10 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
     }
 }
 
-/// Tokens of the largest micro-batch. Responses shorter than `batch` has them fill the budget more tightly.
+/// Tokens of the largest micro-batch. The budget counts as completely filled, since real responses may be shorter than
+/// those of `batch` and then pack more tightly.
 fn largest_pass(batch: &Batch, layout: &Layout, budget: Budget) -> u64 {
-    let replica_batch = batch.own(layout.batch_shards());
+    let replica_batch = batch.largest_share(layout.batch_shards());
     let groups = |prompts: f64| Batch { prompts, ..*batch }.tokens();
     let filled = groups(replica_batch.prompts).min(budget.tokens as f64);
     (match budget.prompts {
@@ -308,13 +314,15 @@ pub fn element_size(dtype: Dtype) -> u64 {
     }
 }
 
-/// Bytes of the layers that replicas exchange during a pass: two gathered ones under ZeRO-3, and the gradient of one in f32 with
-/// two being reduced from ZeRO-2 on.
+/// Bytes of the buffers for the layers that replicas exchange during a pass.
+///
+/// Under ZeRO-3 the weights of two layers are gathered at a time. In training the gradients of two layers are being
+/// reduced, and from ZeRO-2 on, one layer's unsharded f32 gradient is held too.
 fn in_flight_bytes(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     // Experts that only one replica holds are not exchanged.
     let experts = shape.passes.routed_parameters / shape.layers.max(1);
-    let exchanged = u64::from(layout.expert_dp() > 1) * experts / layout.expert_replicas() as u64;
+    let exchanged = if layout.expert_dp() > 1 { experts / layout.expert_replicas() as u64 } else { 0 };
     let others = (shape.layer_parameters() as u64).saturating_sub(experts);
     let layer = (others + exchanged).div_ceil(layout.tp as u64);
     let zero = layout.zero;
@@ -327,18 +335,17 @@ fn in_flight_bytes(workload: &Workload, model: ModelId, kind: PassKind, layout: 
         (PassKind::Training, 0 | 1) => 2 * weight,
         (PassKind::Training, _) => F32 + 2 * weight,
     };
-    product(&[u64::from(layout.dp > 1), layer, weights + gradients])
+    if layout.dp > 1 { product(&[layer, weights + gradients]) } else { 0 }
 }
 
 /// Bytes of the weights that stay all-gathered under ZeRO-3 while a replica decodes.
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     let is_sharded = layout.dp > 1 && workload.layout(model, layout).zero == 3;
-    product(&[
-        is_sharded.into(),
-        element_size(workload.dtype(model)),
-        device_parameters(shape.parameters(), shape, layout),
-    ])
+    if !is_sharded {
+        return 0;
+    }
+    product(&[element_size(workload.dtype(model)), device_parameters(shape.parameters(), shape, layout)])
 }
 
 /// Activations of a vision tower's largest pass, which ends before the decoder's begins.
@@ -384,9 +391,10 @@ pub fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     let is_known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
     let targets = Targets(&lora.targets);
     let targets_every_layer = targets.has_all_linear() || !targets.linears().all(is_known);
+    let attention_projections = 4;
     let widths = layers
         .iter()
-        .take(if shape.passes.has_frozen_experts { 4 } else { layers.len() })
+        .take(if shape.passes.has_frozen_experts { attention_projections } else { layers.len() })
         .filter(|(name, ..)| targets_every_layer || lora.targets.iter().any(|t| t.ends_with(name)))
         .fold(0u64, |sum, (_, input, output)| sum.saturating_add(*input).saturating_add(*output));
 
@@ -457,7 +465,8 @@ pub(crate) fn kv_bytes_per_token(shape: &ModelShape, layout: &Layout, width: u64
 /// layouts of both keys and values.
 pub(super) fn cached_elements(shape: &ModelShape, layout: &Layout, device: &DeviceSpec) -> u64 {
     match shape.passes.latent {
-        Some(latent) => latent * (1 + u64::from(device.is_host())),
+        Some(latent) if device.is_host() => 2 * latent,
+        Some(latent) => latent,
         None => product(&[2, shape.kv_heads.div_ceil(layout.tp as u64), shape.head_dim]),
     }
 }
@@ -488,14 +497,14 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     let copies = product(&[shape.passes.chosen_experts, shape.hidden, width]);
     let (experts, ep, up) = match (layout.ep as u64, layout.expert_replicas()) {
         // Under expert parallelism a rank has rows for all experts of a token, and the output of the up projection is temporary.
-        (ep, 1) => (copies.saturating_mul(2), ep, 2 * u64::from(ep > 1)),
+        (ep, 1) => (copies.saturating_mul(2), ep, if ep > 1 { 2 } else { 0 }),
         // Across replicas it sends its part of the tokens, receives as many, and returns them. In n chunks, overlapped, it holds
         // the rows that it sends and at most 4 / n as many, which is no more.
         _ => (copies.saturating_mul(3).div_ceil(layout.tp as u64), 1, 0),
     };
 
     let unfused = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
-    let delta = match shape.passes.fused_delta {
+    let [delta_forward, delta_backward] = match shape.passes.fused_delta {
         Some(elements) if width < F32 => elements.map(|count| product(&[count, width])),
         _ => [unfused / 2, unfused],
     };
@@ -505,13 +514,13 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
         PassKind::Scoring => (
             product(&[queries, width]).saturating_add(product(&[keys, 5 * width])),
             product(&[shape.intermediate, ep, (1 + up) * width]),
-            delta[0],
+            delta_forward,
         ),
         // FlashAttention sums the gradient of the queries in f32, and has those of keys and values per query head.
         PassKind::Training => (
             product(&[queries, 6 * width + F32]).saturating_add(product(&[keys, 8 * width])),
             product(&[shape.intermediate, ep, (4 + up) * width]),
-            delta[1],
+            delta_backward,
         ),
     };
 
@@ -553,8 +562,8 @@ fn saved_activations(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &L
     let inner = [
         shape.mixers.map_or(attention, |mixers| mixers.kept),
         shape.passes.qk_norm_inputs,
-        product(&[2, shape.intermediate, u64::from(layout.ep == 1 || is_dispatched)]),
-        product(&[shape.passes.chosen_experts, shape.hidden, is_dispatched.into()]),
+        if layout.ep == 1 || is_dispatched { product(&[2, shape.intermediate]) } else { 0 },
+        if is_dispatched { product(&[shape.passes.chosen_experts, shape.hidden]) } else { 0 },
     ]
     .into_iter()
     .fold(0, u64::saturating_add)

@@ -35,7 +35,9 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
     for mesh in meshes.filter(|mesh| mesh.ranks().contains(&rank)) {
         let Layout { dp, tp, pp, .. } = mesh.layout;
         let sharing = mesh.layout.expert_replicas();
-        exchanges.extend((sharing > 1).then_some((mesh.first, mesh.layout.ep)));
+        if sharing > 1 {
+            exchanges.insert((mesh.first, mesh.layout.ep));
+        }
         pipelines.insert((mesh.first, tp * dp, pp));
 
         // The tensor-, data-, pipeline- and context-parallel groups, the two of the experts, and the whole mesh.
@@ -49,8 +51,11 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
             (1, tp * dp * pp),
         ];
         for (stride, size) in strides_and_sizes {
+            // A group is identified by its first member, its stride and its size.
             let first = rank - (rank - mesh.first) / stride % size * stride;
-            groups.extend((size > 1).then_some((first, stride, size)));
+            if size > 1 {
+                groups.insert((first, stride, size));
+            }
         }
     }
 
@@ -73,6 +78,7 @@ pub(super) fn logits_buffers<'m>(
     meshes: impl Iterator<Item = &'m Mesh>,
     rank: usize,
 ) -> u64 {
+    // A group of consecutive ranks is identified by this rank's position in it and by its size.
     let group = |mesh: &Mesh, size: usize| mesh.ranks().contains(&rank).then(|| ((rank - mesh.first) % size, size));
     let mut groups = BTreeSet::from_iter(samplers.filter_map(|mesh| group(mesh, mesh.layout.tp)));
     for mesh in meshes.filter(|mesh| mesh.layout.expert_replicas() > 1) {

@@ -1,8 +1,11 @@
 //! The steady-state period of overlapping iterations.
 //!
-//! A start is the maximum of some ends, and an end is a start plus a constant: a max-plus linear system, which becomes periodic
-//! after a transient (Baccelli et al., Synchronization and Linearity, 1992). If its cycle spans several iterations, they are
-//! shifted onto one and each start is taken at its latest; that schedule has the same period, and no task starts too early.
+//! When iterations overlap, the time per iteration is the *period* after which the schedule repeats. It is found by
+//! simulating iterations until they do repeat. That must happen, because every task starts at the latest of some ends
+//! and takes a constant time: a max-plus linear system (Baccelli et al., Synchronization and Linearity, 1992).
+//!
+//! The repeating pattern, or *cycle*, may span several iterations. They are then laid over each other, and each task
+//! takes the latest of its starts. The resulting schedule has the same period, and no task starts too early.
 
 use std::ops::Range;
 
@@ -44,14 +47,18 @@ pub(crate) fn steady(next: impl Fn(&[Vec<Task>]) -> Vec<Task>) -> Vec<Task> {
         match repetition {
             Some(repetition) => break repetition,
             None if iterations.len() == MAX_ITERATIONS => {
-                break (MAX_ITERATIONS / 2, shift_range(&iterations, MAX_ITERATIONS / 2, 0).1);
+                // Nothing has repeated, so treat the second half of the iterations as one cycle.
+                let cycle = MAX_ITERATIONS / 2;
+                let (_, longest_period) = shift_range(&iterations, cycle, 0);
+                break (cycle, longest_period);
             }
             None => {}
         }
     };
 
-    let Some(last) = iterations.last().filter(|_| period > 0.0) else {
-        return vec![];
+    let last = match iterations.last() {
+        Some(last) if period > 0.0 => last,
+        _ => return vec![],
     };
     let start = |task: usize| {
         let starts = iterations.iter().rev().take(cycle).enumerate();
@@ -76,7 +83,8 @@ fn period_if_repeating(iterations: &[Vec<Task>], cycle: usize) -> Option<f64> {
     (longest - shortest <= TOLERANCE * longest).then_some(longest)
 }
 
-/// The minimum and maximum shift per iteration between the tasks `back` iterations before the last and those `cycle` earlier.
+/// Compares an iteration with the one `cycle` earlier, and returns the least and the greatest time by which a task's
+/// start has advanced per iteration. `back` selects the iteration: 0 is the last, 1 the one before it.
 fn shift_range(iterations: &[Vec<Task>], cycle: usize, back: usize) -> (f64, f64) {
     let index = iterations.len() - 1 - back;
     let pairs = iterations[index].iter().zip(&iterations[index - cycle]);

@@ -1,4 +1,7 @@
 //! The token budget of a run's micro-batches.
+//!
+//! A plan is made for small default passes. A run then takes the largest size whose activations fit in the *headroom*:
+//! the memory that the fullest device has left beside weights, gradients, optimizer state and overhead.
 
 use super::memory::{self, MICRO_TOKENS, Role, SCORING_TOKENS};
 use super::simulate::{Calls, Occupancy};
@@ -34,6 +37,7 @@ impl Calls<'_> {
                     return true;
                 };
 
+                // Assume enough prompts to fill the pass on every replica.
                 let full = Work::Score(Batch { prompts: (tokens * layout.dp) as f64, ..batch }, head);
                 let activations = memory::activation_bytes(&workload, model, full, layout, self.width(call))
                     .saturating_add(self.distribution_bytes(call, layout));
@@ -83,8 +87,15 @@ impl Calls<'_> {
             self.training_bytes(&meshes, tokens, single_sequence) <= headroom
         };
 
-        // Binary search, bit by bit.
-        (0..30).rev().fold(0, |tokens, bit| if fits(tokens | 1 << bit) { tokens | 1 << bit } else { tokens })
+        // Binary search: set each bit of the result, from the highest down, if the pass still fits.
+        let mut tokens = 0;
+        for bit in (0..30).rev() {
+            let candidate = tokens | (1 << bit);
+            if fits(candidate) {
+                tokens = candidate;
+            }
+        }
+        tokens
     }
 
     fn sizes(&self) -> impl Iterator<Item = usize> {

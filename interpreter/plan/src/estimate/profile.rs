@@ -52,9 +52,11 @@ pub enum Op {
 }
 
 impl Profile {
-    /// The ratio of measured to estimated seconds for an operation of this `size`; `estimate` gives a point's roofline seconds.
-    /// It is interpolated log-log between measurements. An unmeasured model uses the most similar one of its dtype, and another
-    /// dtype only if there is none: on a CPU that can take ten times as long.
+    /// The ratio of measured to estimated seconds for an operation of this `size`. `estimate` gives the roofline
+    /// seconds of a measured point.
+    ///
+    /// The ratio is interpolated log-log between the measured sizes of the most similar model. A model of the same
+    /// dtype is always preferred, since on a CPU one dtype can be ten times slower than another.
     pub fn correction(
         &self,
         op: Op,

@@ -27,6 +27,7 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     let mut max_entering = 0f64;
     let mut total_entering = 0.0;
     for i in 0..examined {
+        // The examined machines are evenly spaced, from the first to the last.
         let machine = machines.start + i * (machines.len() - 1) / (examined - 1).max(1);
         let machine_ranks = machine * domain_size..(machine + 1) * domain_size;
         for rank in machine_ranks.clone() {
@@ -37,6 +38,7 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
             }
         }
 
+        // The network carries what this machine's targets need and none of its sources hold.
         let sources = shards(from, machine_ranks.clone());
         let lacking = |&(coords, part): &(Coordinates, f64)| {
             let present = sources.iter().map(|(s, held)| held * common_fraction(from, *s, to, coords));
@@ -82,7 +84,8 @@ fn shard_fraction(mesh: &Mesh, coords: Coordinates) -> f64 {
     common_fraction(mesh, coords, mesh, coords)
 }
 
-/// The fraction of a model that two ranks' shards have in common.
+/// The fraction of a model that two ranks' shards have in common. The model is taken as a unit square that `pp` divides
+/// along one side and `tp` along the other, so this is the overlap of two rectangles.
 fn common_fraction(a: &Mesh, in_a: Coordinates, b: &Mesh, in_b: Coordinates) -> f64 {
     let overlap = |a: Range<f64>, b: Range<f64>| (a.end.min(b.end) - a.start.max(b.start)).max(0.0);
     let a = a.layout;

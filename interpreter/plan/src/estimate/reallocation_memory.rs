@@ -1,6 +1,9 @@
 //! The memory of a resharding: the buffers of its waves, and the peers for which a GPU needs a communicator.
 //!
 //! A search cannot afford to plan every resharding, so both are estimated from the layouts alone, for the busiest rank.
+//!
+//! The *sources* are the ranks of the old mesh, and the *targets* those of the new one. A target is *inside* if it is
+//! also a source. A *wave* is one batch of messages of bounded size.
 
 use std::ops::Range;
 
@@ -30,7 +33,8 @@ impl Peers {
         let needed = needed_shards(&from.layout, &to.layout);
         let replicas = fan_in(sources.len(), targets.len()).min(sources.len() / shards);
         let senders_outside = needed * replicas;
-        let senders_inside = (needed - usize::from(needed == shards)) * replicas;
+        let needed_from_others = if needed == shards { needed - 1 } else { needed };
+        let senders_inside = needed_from_others * replicas;
         let inside = shared_ranks(&sources, &targets);
         let pairs = inside * senders_inside + (targets.len() - inside) * senders_outside;
 
@@ -41,10 +45,11 @@ impl Peers {
         if targets.contains(&rank) {
             peers.incoming = if sources.contains(&rank) { senders_inside } else { senders_outside };
 
-            // On a machine without a whole replica, the targets forward to each other.
-            let ends = [targets.start, targets.end - 1].map(|rank| rank / devices * devices);
-            let spanned = if from.layout.pp > 1 { sources.len() } else { shards };
-            if ends.iter().any(|first| shared_ranks(&sources, &(*first..first + devices)) < spanned) {
+            // On a machine without a whole source replica, the targets forward to each other. Only the first and the
+            // last machine of the targets are examined.
+            let machine_starts = [targets.start, targets.end - 1].map(|rank| rank / devices * devices);
+            let replica_span = if from.layout.pp > 1 { sources.len() } else { shards };
+            if machine_starts.iter().any(|first| shared_ranks(&sources, &(*first..first + devices)) < replica_span) {
                 let neighbours = devices.min(targets.len()) - 1;
                 peers.outgoing += neighbours;
                 peers.incoming += neighbours;
@@ -66,8 +71,9 @@ impl Peers {
     /// Elements in the buffers of a rank with these peers, for a model of `parameters`: two waves that it sends, and one that it
     /// receives. No element is in two of them.
     pub(super) fn buffered(self, parameters: u64, wave_size: u64) -> u64 {
-        let waves = 2 * u64::from(self.outgoing > 0) + u64::from(self.incoming > 0);
-        parameters.min(waves * wave_size)
+        let sent_waves = if self.outgoing > 0 { 2 } else { 0 };
+        let received_waves = if self.incoming > 0 { 1 } else { 0 };
+        parameters.min((sent_waves + received_waves) * wave_size)
     }
 }
 
@@ -83,7 +89,8 @@ fn needed_shards(from: &Layout, to: &Layout) -> usize {
     shards(from) / (from.tp * from.pp) * tensor * overlapping(from.pp, to.pp)
 }
 
-/// A range is split evenly into `parts`, and also into `others`. Returns the most parts that one of the others overlaps.
+/// If a range is split evenly into `parts` pieces and also into `others` pieces, a bound on how many pieces of the
+/// first split one piece of the second overlaps. For 8 and 2 it is 4.
 fn overlapping(parts: usize, others: usize) -> usize {
     let is_aligned = parts.is_multiple_of(others) || others.is_multiple_of(parts);
     parts.min(parts.div_ceil(others) + usize::from(!is_aligned))

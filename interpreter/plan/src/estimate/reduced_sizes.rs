@@ -1,4 +1,7 @@
 //! Sizes of passes and KV caches for each shortfall of GPU memory.
+//!
+//! A *shortfall* is the number of bytes by which a GPU's free memory is less than the plan expected. Ranks have no cost
+//! model, so the sizes are computed in advance for a series of shortfalls, and a rank looks up its own.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,8 @@ use crate::memory_sizes::{MemorySizes, ReducedSizes, TOLERATED};
 use crate::placement::Placement;
 
 impl ReducedSizes {
-    /// Plans for shortfalls that grow by a quarter each, and by 3 % of the memory at most. `occupancy` is the placement's.
+    /// Computes the table of sizes for a placement and its `occupancy`. If a model uses the fused gated DeltaNet
+    /// kernels, a second table covers their fallback, which needs more memory.
     pub fn new(calls: &Calls, placement: &Placement, occupancy: &Occupancy) -> ReducedSizes {
         let mut shapes = calls.costs.workload.shapes.to_vec();
         shapes.iter_mut().for_each(|shape| shape.passes.fused_delta = None);
@@ -21,6 +25,8 @@ impl ReducedSizes {
         ReducedSizes { unfused, ..ReducedSizes::from_shortfall(TOLERATED, calls, placement, occupancy) }
     }
 
+    /// Computes the sizes for shortfalls from `first` up to the whole memory, by repeating the memory estimate on ever
+    /// smaller devices. Each shortfall exceeds the previous one by a quarter, but by at most 3 % of the memory.
     fn from_shortfall(first: u64, calls: &Calls, placement: &Placement, planned: &Occupancy) -> ReducedSizes {
         let memory = calls.costs.cluster.device.memory;
         let mut by_shortfall = BTreeMap::new();
@@ -32,11 +38,11 @@ impl ReducedSizes {
             let free = memory.saturating_sub(shortfall);
             let mut cluster = calls.costs.cluster.clone();
             cluster.device.memory = free;
-            // NCCL has its buffers by the time that a rank learns of a shortfall.
+            // Keep the planned exchange of logits: NCCL has allocated its buffers before a rank learns of a shortfall.
             let calls = Calls::new(Costs { cluster: &cluster, ..calls.costs }).with_logits(planned.logits);
             let occupancy = calls.memory_of(placement);
 
-            // The planner returns to its default where no size fits.
+            // If no size fits, `pass_tokens_of` returns its default. The minimum keeps the size from growing again.
             pass_tokens = pass_tokens.min(calls.pass_tokens_of(&meshes, &occupancy, free));
             let sizes = MemorySizes {
                 pass_tokens,

@@ -53,8 +53,9 @@ impl Roofline<'_> {
         let profile = self.device.profile.as_ref();
         let model = (self.shape, self.dtype);
 
-        // On a CPU only the profile has a pass's fixed cost, which sharding does not divide. So a shard is as efficient as the
-        // whole model is on as little work.
+        // On a CPU, the fixed cost of a pass appears only in the profile, and sharding does not reduce it. So a shard
+        // uses the correction that was measured for the unsharded model on the same amount of work: `1 / tp` of the
+        // tokens.
         let shards = if self.device.is_host() { self.layout.tp as f64 } else { 1.0 };
         let correction = profile.and_then(|p| p.correction(op, model, pass.tokens / shards, unsharded));
         self.specified(op, pass) * correction.unwrap_or(1.0)
@@ -115,6 +116,7 @@ impl Roofline<'_> {
 
         let matmuls = self.dense_matmuls(tokens, weight_bytes) + self.expert_matmuls(tokens, weight_bytes);
 
+        // Attention takes time per query-key pair. Layers with a sliding window skip the pairs outside it.
         let pairs_outside_window = (pass.pairs - tokens * shape.passes.window as f64).max(0.0);
         let pairs = (shape.attention_layers() as f64 * pass.pairs
             - shape.passes.windowed_layers as f64 * pairs_outside_window)
@@ -133,6 +135,7 @@ impl Roofline<'_> {
                 _ => 4.0 * heads / tp / (self.flops() * ATTENTION_EFFICIENCY),
             };
 
+        // All other operations are memory-bound: count the elements that they read and write per token.
         let residual = RESIDUAL_ACCESSES * hidden / if layout.sp { tp } else { 1.0 };
         let copies = ROUTED_ACCESSES * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
         let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;

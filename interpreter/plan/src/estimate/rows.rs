@@ -1,4 +1,8 @@
 //! The work of the slowest replica of a call, on rows of uneven length: its micro-batches, or its decode steps.
+//!
+//! A *share* is the part of a batch that one data-parallel replica computes. To save time, only the first few
+//! minibatches of a call are *priced*, that is, actually divided into shares and micro-batches. The result is scaled to
+//! the others.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -173,9 +177,10 @@ impl Rows {
         let mut cache = self.passes.borrow_mut();
         let by_pace = cache.entry(key).or_insert_with(|| {
             let priced = self.batches.iter().take(PRICED_BATCHES);
-            let partition = |rows| partition::partition(rows, key.0, budget.unit());
+            let partition = |rows| partition::partition(rows, layout.batch_shards(), budget.unit());
             let mut assigned = self.assigned.borrow_mut();
-            let assigned = assigned.entry(key.0).or_insert_with(|| priced.clone().map(partition).collect());
+            let assigned =
+                assigned.entry(layout.batch_shards()).or_insert_with(|| priced.clone().map(partition).collect());
 
             let passes = |(rows, assigned): (&RolloutLengths, &Vec<usize>)| {
                 let schedules = Schedule::of_shares(rows, assigned, |r| rows.response(r) > 0, layout, budget);
@@ -216,7 +221,8 @@ impl Rows {
 
         let stale = self.staleness;
         let last = self.staleness.slices() - 1;
-        // Each slice belongs to another batch, for which the responses of another replica stand.
+        // A partial rollout samples one slice of each batch in flight. Only one batch's lengths are known here, so the
+        // responses of other replicas stand in for the other batches.
         let slices = |replica: usize| {
             (0..=last).rev().flat_map(move |slice| {
                 let start = slice.checked_sub(1).map_or(0, |before| stale.slice_end(before, self.limit));
@@ -234,11 +240,12 @@ impl Rows {
         let tokens = |replica: usize| lengths(replica).sum::<usize>();
         let fullest = (0..replicas).max_by_key(|replica| tokens(*replica));
         let longest = (0..replicas).max_by_key(|replica| (lengths(*replica).max(), tokens(*replica)));
-        let candidates = fullest.into_iter().chain(longest.filter(|_| longest != fullest));
+        let candidates = fullest.into_iter().chain(longest.filter(|replica| Some(*replica) != fullest));
         candidates.map(|replica| slices(replica).collect()).collect()
     }
 
-    /// Averages the slowest passes of the priced batches, given those of each share of each.
+    /// Finds the passes that determine each batch's time, and averages them over the batches. `batches` is indexed by
+    /// batch, share and pass.
     fn summary(&self, batches: &[Vec<Vec<PassWork>>], pace: Pace, stages: usize) -> Passes {
         let by_tokens = |a: &PassWork, b: &PassWork| a.tokens.total_cmp(&b.tokens);
         let total = |passes: &[PassWork]| passes.iter().fold(PassWork::default(), |a, b| a + *b);
@@ -281,8 +288,8 @@ impl Rows {
     }
 }
 
-/// The time for which a stage of a 1F1B pipeline is idle, given the time of each micro-batch on one stage. A third of that is
-/// the forward pass.
+/// Simulates a 1F1B pipeline, and returns the time for which a stage is idle. `times` has each micro-batch's time on
+/// one stage, of which a third is the forward pass and two thirds the backward pass.
 fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
     let count = times.len();
     // The end of each micro-batch's latest pass, and of each stage's.
@@ -314,7 +321,8 @@ fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
     let mut previous_prompt = None;
     for &response in responses {
         let prompt = rows.prompt(response / group) as f64;
-        if previous_prompt.replace(response / group) != Some(response / group) {
+        if previous_prompt != Some(response / group) {
+            previous_prompt = Some(response / group);
             work.tokens += prompt;
             work.pairs += prompt * prompt / 2.0;
         }
@@ -327,7 +335,8 @@ fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
     work
 }
 
-/// Continuous batching: a waiting response starts when a running one ends, and after the last has started the batch shrinks.
+/// Simulates continuous batching on one replica. At most `concurrent` responses run at a time, and a waiting one starts
+/// when a running one ends. After the last has started, the batch shrinks.
 fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Sampling {
     // The step at which each running response ends, and its context then.
     let mut running: BinaryHeap<Reverse<(usize, usize)>> = BinaryHeap::new();
@@ -341,7 +350,9 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
             now = running.pop().map_or(now, |Reverse((end, _))| end);
         }
         let prompt = rows.prompt(response / group) + start;
-        let is_shared = previous_prefix.replace((response / group, start)) == Some((response / group, start));
+        let prefix = Some((response / group, start));
+        let is_shared = previous_prefix == prefix;
+        previous_prefix = prefix;
         let prefilled = if is_shared { start } else { prompt } as f64;
         prefill = prefill
             + PassWork {
@@ -363,6 +374,8 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
         })
     };
 
+    // Group the steps into phases. A phase ends whenever the number of running responses has halved, and its steps all
+    // count with their mean size.
     let halves = (1..).map(|i| tail.len() >> i).take_while(|left| *left > 0);
     let ends = halves.chain([0]).filter_map(|left| tail.get(left));
     let mut steps = vec![];

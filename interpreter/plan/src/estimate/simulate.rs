@@ -2,6 +2,10 @@
 //!
 //! Every rank runs its calls in the program's global order, so a call starts when its devices are free and its inputs are
 //! ready. An iteration ends when all ranks are done. If it overlaps the next, its time is the period.
+//!
+//! A *task* is a call or a weight transfer. A model's *source* is the mesh on which its weights are updated; calls on
+//! other meshes need a transfer from there. A *prefetch* is a transfer that runs right after the update, for a call of
+//! the next iteration.
 
 mod logits;
 mod occupancy;
@@ -176,7 +180,7 @@ impl<'w> Calls<'w> {
                 };
                 // The ranks of one machine share its cores.
                 let machines = mesh.layout.ranks().div_ceil(cluster.devices);
-                seconds / time.filter(|time| time.is_per_rank).map_or(1, |_| machines) as f64
+                if time.is_some_and(|time| time.is_per_rank) { seconds / machines as f64 } else { seconds }
             }
             (work, Some(model)) => {
                 let seconds = |work| self.costs.seconds((work, &self.rows[index]), model, mesh, pass_tokens, logits);
@@ -212,6 +216,7 @@ impl<'w> Calls<'w> {
             return self.iteration(meshes, times, &[], &Backlog::default());
         }
 
+        // Iterations overlap, so they are simulated until their schedule repeats.
         let reporting = trailing.or_else(|| self.all.iter().rposition(Call::trains));
         let reporter = reporting.map_or(0, |call| meshes[call].first);
         let prefetches = self.independent.prefetches(mesh);
@@ -245,7 +250,7 @@ impl<'w> Calls<'w> {
             (seconds > 0.0).then_some(Task { call, moves: Some(model), devices, from, start, end: start + seconds })
         };
 
-        // The layouts that have the newest weights.
+        // `fresh` lists the meshes that have a model's newest weights. Prefetched ones have them from the start.
         let readers = prefetches.iter().map(|prefetch| self.index(prefetch.reader));
         let mut fresh = Vec::from_iter(readers.filter_map(|call| Some((self.all[call].model?, meshes[call]))));
 
@@ -254,7 +259,9 @@ impl<'w> Calls<'w> {
             let devices = mesh.ranks();
             let source = call.model.and_then(|model| self.source(model, meshes));
             let source = call.model.zip(source);
-            if let Some((model, source)) = source.filter(|_| !call.late) {
+            if let Some((model, source)) = source
+                && !call.late
+            {
                 let is_fresh = |(m, f): &(ModelId, Mesh)| *m == model && f.shards_like(mesh);
                 if !fresh.iter().any(is_fresh) {
                     fresh.push((model, *mesh));
@@ -279,7 +286,9 @@ impl<'w> Calls<'w> {
             for prefetch in prefetches.iter().filter(|prefetch| prefetch.update == call.node) {
                 tasks.extend(call.model.and_then(|model| transfer(&tasks, self.index(prefetch.reader), model, mesh)));
             }
-            if let Some((model, source)) = source.filter(|_| call.late) {
+            if let Some((model, source)) = source
+                && call.late
+            {
                 // Stale weights are refreshed after their last reader.
                 let reads = |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
                 let mut later = self.all.iter().zip(meshes).skip(i + 1);

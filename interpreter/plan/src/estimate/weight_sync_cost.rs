@@ -32,12 +32,16 @@ impl WeightSyncForecast {
         let device = &cluster.device;
         let (_, model, engine) = graph.engines().find(|(id, ..)| *id == call.node)?;
 
+        // Find the call that used these servers last. For the first such call, it is the last of the previous
+        // iteration.
         let others = graph.calls_sharing_servers(call.node);
         let sharing =
             Vec::from_iter(calls.all().iter().filter(|other| other.node == call.node || others.contains(&other.node)));
         let position = sharing.iter().position(|other| other.node == call.node)?;
         let previous = sharing[position.checked_sub(1).unwrap_or(sharing.len() - 1)];
-        if (previous.model, previous.late) == (call.model, call.late) && (position > 0 || !graph.changes(model)) {
+        let reads_same_weights = (previous.model, previous.late) == (call.model, call.late);
+        let is_updated_since = position == 0 && graph.changes(model);
+        if reads_same_weights && !is_updated_since {
             return None;
         }
 
@@ -45,15 +49,13 @@ impl WeightSyncForecast {
         let weights = shape.parameters() * memory::element_size(workload.dtype(model));
         let ranks = mesh.layout.ranks();
         let lora = graph.model(model).lora.as_ref();
+        let adapters_suffice = shape.passes.servers_read_adapters && previous.model == call.model;
         let by_disk = |bytes: u64, machines: usize| {
             (bytes, bytes as f64 / device.disk / machines as f64, bytes as f64 / device.disk)
         };
-        let (bytes, write_seconds, load_seconds) = match (
-            engine.transfer,
-            lora.filter(|_| shape.passes.servers_read_adapters && previous.model == call.model),
-        ) {
-            (Transfer::Disk, Some(lora)) => by_disk(F32 * memory::adapters(shape, lora), 1),
-            (Transfer::Disk, None) => by_disk(weights, ranks.div_ceil(cluster.devices)),
+        let (bytes, write_seconds, load_seconds) = match (engine.transfer, lora) {
+            (Transfer::Disk, Some(lora)) if adapters_suffice => by_disk(F32 * memory::adapters(shape, lora), 1),
+            (Transfer::Disk, _) => by_disk(weights, ranks.div_ceil(cluster.devices)),
             (Transfer::Nccl, _) => {
                 let gathering = ProcessGroup::new(cluster, mesh.first, 1, ranks).all_reduce(weights as f64);
                 let between_machines = cluster.link(&(0..cluster.devices + 1));
@@ -61,7 +63,7 @@ impl WeightSyncForecast {
             }
         };
 
-        // A probe reads the weights once per token.
+        // A probe is a short request that checks a server's weights. It reads them once per token.
         let probed_tokens = (engine.urls().len() * PROBE_TOKENS) as f64 / PROBE_EVERY as f64;
         Some(WeightSyncForecast {
             bytes,

@@ -124,18 +124,18 @@ impl Batch {
     }
 
     /// The largest of a batch's `shares`. With fewer prompts than shares, groups are split.
-    pub fn own(&self, shares: usize) -> Batch {
+    pub fn largest_share(&self, shares: usize) -> Batch {
         let prompts_per_share = self.prompts / shares as f64;
         Batch { prompts: prompts_per_share.ceil(), group: (self.group * prompts_per_share.min(1.0)).ceil(), ..*self }
     }
 
     /// The rows of the batches that a partial rollout samples together.
-    pub fn open(&self, staleness: rlhf_graph::Staleness) -> Batch {
+    pub fn in_flight(&self, staleness: rlhf_graph::Staleness) -> Batch {
         Batch { prompts: self.prompts * staleness.slices() as f64, ..*self }
     }
 
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
-    pub fn together(&self, layout: &Layout, limits: &PassLimits) -> Batch {
+    pub fn decoded_at_once(&self, layout: &Layout, limits: &PassLimits) -> Batch {
         let max_responses = layout.decode.map_or(limits.decoding, |n| n as f64);
         Batch { prompts: self.prompts.min(max_responses / self.group.max(1.0)), ..*self }
     }
@@ -254,7 +254,7 @@ impl Workload<'_> {
     }
 
     fn train(&self, train: &Train) -> Work {
-        // Rollouts over the same prompts are branches of one tree.
+        // The block's rollouts share their prompts, so count the prompts once and add up the response tokens.
         let batches: Vec<Batch> = train.forwards.iter().map(|f| self.batch(f.rollout)).collect();
         let mut batch = batches.first().copied().unwrap_or_default();
         let responses: f64 = batches.iter().map(|b| b.group * b.response).sum();
@@ -268,6 +268,7 @@ impl Workload<'_> {
         Work::Train(batch, head, updates)
     }
 
+    /// The size of a rollout's batch, and its mean lengths.
     pub(crate) fn batch(&self, rollout: RolloutId) -> Batch {
         let graph = self.graph;
         let min_tokens = match graph.maker(rollout) {
@@ -277,17 +278,20 @@ impl Workload<'_> {
             _ => 0.0,
         };
 
-        // A prompt that continues a rollout holds all of it. A reply is taken to be as long as a prompt of the data,
-        // and all replies no longer than the limit of a response.
+        // A prompt that continues an earlier rollout includes that rollout's prompt and response.
         let earlier = graph.maker(rollout).and_then(|maker| graph.continued(*maker.exprs().first()?));
         let earlier = earlier.map(|earlier| self.batch(earlier)).unwrap_or_default();
+        // An environment's replies count as response tokens. Each is assumed to be as long as a prompt of the data, and
+        // their total is capped at the limit of a response.
         let turns = graph.environment(rollout).and_then(|env| graph.rewards[env.0 as usize].turns);
         let replies = (turns.unwrap_or(1) - 1) as f64 * self.lengths.prompt;
         // An agent's `tokens:` bounds the memory of an episode.
-        let bound = graph
-            .environment(rollout)
-            .and_then(|env| graph.rewards[env.0 as usize].options.agent?.tokens)
-            .filter(|_| self.lengths.response.is_none());
+        let is_at_limit = self.lengths.response.is_none();
+        let bound = if is_at_limit {
+            graph.environment(rollout).and_then(|env| graph.rewards[env.0 as usize].options.agent?.tokens)
+        } else {
+            None
+        };
 
         let rollout = graph.rollout(rollout);
         let size = |axis| self.size(axis);

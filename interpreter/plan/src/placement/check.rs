@@ -45,7 +45,8 @@ impl Placement {
         diagnostics
     }
 
-    /// R408: a call's first rank loads the weights, so two of them would overwrite each other's.
+    /// R408: two calls share an inference server but begin at different ranks. The first rank of each call loads
+    /// weights into the server, so they would overwrite each other's weights.
     fn shared_server(&self, graph: &Graph, id: NodeId, call: &PlacedCall) -> Option<Diagnostic> {
         let second = self.mesh(id)?.first;
         graph.calls_sharing_servers(id).into_iter().find_map(|other| {
@@ -80,7 +81,7 @@ impl<'g> PlacedCall<'g> {
         self.placed.map_or(self.node.span, |p| p.at(setting))
     }
 
-    /// P210, which the language also reports for a program's own plan.
+    /// P210: more replicas than an update has responses. The language also reports it for a program's own plan.
     fn replicas(&self, graph: &Graph) -> Option<Diagnostic> {
         let NodeKind::Train(train) = &self.node.kind else {
             return None;
@@ -102,7 +103,8 @@ impl<'g> PlacedCall<'g> {
         })
     }
 
-    /// P220: a recurrent state, which passes from token to token.
+    /// P220: `cp` on a model with recurrent layers. Their state passes from token to token, so the tokens cannot be
+    /// sharded.
     fn recurrence(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let cp = self.layout.cp;
         (cp > 1 && shape.mixers.is_some_and(|mixers| mixers.state > 0)).then(|| {

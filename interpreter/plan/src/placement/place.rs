@@ -19,11 +19,14 @@ impl Placement {
         Placement::of(graph, &place).unwrap_or_else(|_| Placement::single(graph))
     }
 
-    /// The placement of a `place` item. A name covers the calls of that name in the step and in evaluations.
+    /// The placement of a `place` item. Each line places all calls of its name, in the step and in evaluations. Calls
+    /// without a line get a default:
     ///
-    /// An unnamed call of an evaluation runs where the step has a call of the same kind and model, else any of that model;
-    /// other unnamed calls are data-parallel on all ranks, and rewards run beside their responses. Errors arise only for an item that was
-    /// not checked with its program.
+    /// * a call of an evaluation runs where the most similar call of the step does;
+    /// * a reward runs beside the call that samples its responses;
+    /// * any other call is data-parallel on all ranks.
+    ///
+    /// Errors arise only for an item that was not checked with its program.
     pub fn of(graph: &Graph, place: &WrittenPlan) -> Result<Placement, Vec<Diagnostic>> {
         let ranks = place.cluster.devices();
         let errors: Vec<Diagnostic> = place.calls.iter().filter_map(|c| check_devices(c, ranks)).collect();
@@ -64,6 +67,8 @@ impl Placement {
 
                 let similar = if in_step { None } else { like(graph, id) };
                 let is_reward = model(kind).is_none();
+                // An evaluation's reward takes the mesh of the step's reward only if the plan placed that one
+                // explicitly.
                 let similar = similar.filter(|other| !is_reward || named.contains_key(&other.0));
                 let call_mesh = match similar.and_then(|other| self.mesh(other)) {
                     Some(similar) => mesh(kind, similar.first, similar.layout),
@@ -97,7 +102,8 @@ pub(crate) fn beside(graph: &Graph, reward: &NodeKind, sampler: &Mesh) -> Mesh {
     Mesh { first: sampler.first, layout: Layout::of(if is_python { dp * tp } else { 1 }, 1, 1) }
 }
 
-/// The step's call whose mesh an evaluation's call takes: the one of its name, of its kind and model, or of its model.
+/// The call of the step that is most similar to the call `id` of an evaluation. In order of preference, it has the same
+/// name (likeness 3), the same kind and the same model or reward (2), or only the same model (1).
 pub(crate) fn like(graph: &Graph, id: NodeId) -> Option<NodeId> {
     let node = |id| graph.dag.node(id);
     let kind = &node(id).kind;

@@ -8,8 +8,8 @@ use super::{Placement, calls, model};
 use crate::layout::{Layout, Mesh, Offload};
 
 impl Placement {
-    /// The `place` item of this placement. Calls of one name, as the step and an evaluation may have, share the first one's
-    /// line. A reward that several ranks call has none: it is colocated with its sampling.
+    /// The `place` item of this placement, as program text. If several calls have the same name, the first one's mesh
+    /// is printed. A reward that runs on several ranks gets no line, since by default it runs beside its sampling call.
     pub fn source(&self, graph: &Graph) -> String {
         self.source_on(graph, "")
     }
@@ -28,7 +28,8 @@ impl Placement {
         let mut written: Vec<&str> = vec![];
         for (id, kind) in calls(graph) {
             let name = graph.dag.node(id).name.as_str();
-            // A line places every call of its name, so rewards that share a name and not a rank keep their defaults.
+            // A line would place every call of this name. So a reward gets one only if all of them are on the same
+            // single rank.
             let is_pinned = |mesh: &Mesh| {
                 let mut namesakes = calls(graph).filter(|(other, _)| graph.dag.node(*other).name == name);
                 mesh.layout.ranks() == 1

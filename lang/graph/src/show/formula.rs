@@ -6,10 +6,15 @@ use crate::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Red
 /// far longer than its DAG.
 const MAX_OPS: usize = 80;
 
+/// The precedence of `if`, and of a context that needs no parentheses, such as an argument.
+const LOWEST_PRECEDENCE: u8 = 0;
+/// The precedence of `-x` and `not x`: above that of `*`, and below that of `^`.
+const UNARY_PRECEDENCE: u8 = 6;
+
 /// An expression as text; values appear by their names.
 pub fn formula(graph: &Graph, e: ExprRef) -> String {
     let mut writer = Writer { graph, remaining_ops: MAX_OPS };
-    writer.write(e, 0)
+    writer.write(e, LOWEST_PRECEDENCE)
 }
 
 struct Writer<'g> {
@@ -36,23 +41,23 @@ impl Writer<'_> {
             Op::Iteration => "iteration".into(),
             Op::Iterations => "iterations".into(),
             Op::Unary(Unary::Neg) => {
-                let x = self.write(args[0], 7);
-                parens(format!("-{x}"), 6, outer)
+                let x = self.write(args[0], UNARY_PRECEDENCE + 1);
+                parens(format!("-{x}"), UNARY_PRECEDENCE, outer)
             }
             Op::Unary(Unary::Not) => {
-                let x = self.write(args[0], 7);
-                parens(format!("not {x}"), 6, outer)
+                let x = self.write(args[0], UNARY_PRECEDENCE + 1);
+                parens(format!("not {x}"), UNARY_PRECEDENCE, outer)
             }
             // Formulas are shown as written, without the masks of unscored responses.
             Op::Select if self.is_score_mask(args[0]) => self.write(args[1], outer),
-            Op::Unary(Unary::IsScored) => format!("scored({})", self.write(args[0], 0)),
+            Op::Unary(Unary::IsScored) => format!("scored({})", self.write(args[0], LOWEST_PRECEDENCE)),
             Op::Unary(u) => self.call(Builtin::Unary(*u), args, &[]),
             Op::Binary(b) => self.binary(*b, args[0], args[1], outer),
             Op::Select => {
-                let condition = self.write(args[0], 0);
-                let then = self.write(args[1], 0);
-                let otherwise = self.write(args[2], 0);
-                parens(format!("if {condition} then {then} else {otherwise}"), 0, outer.min(1))
+                let condition = self.write(args[0], LOWEST_PRECEDENCE);
+                let then = self.write(args[1], LOWEST_PRECEDENCE);
+                let otherwise = self.write(args[2], LOWEST_PRECEDENCE);
+                parens(format!("if {condition} then {then} else {otherwise}"), LOWEST_PRECEDENCE, outer)
             }
             Op::Clamp => self.call(Builtin::Clamp, args, &[]),
             Op::Stop => self.call(Builtin::Stop, args, &[]),
@@ -62,7 +67,7 @@ impl Writer<'_> {
                     extra.push("biased: true".into());
                 }
                 let quantile = args.get(1).filter(|operand| !self.is_score_mask(**operand));
-                extra.extend(quantile.map(|quantile| self.write(*quantile, 0)));
+                extra.extend(quantile.map(|quantile| self.write(*quantile, LOWEST_PRECEDENCE)));
                 self.call(Builtin::Reduce(*op), &args[..1], &extra)
             }
             Op::Keyed { op, axes, matching, .. } => {
@@ -70,16 +75,16 @@ impl Writer<'_> {
                     KeyMatch::Equal => "by",
                     KeyMatch::AtMost => "upto",
                 };
-                let key = format!("{label}: {}", self.write(args[1], 0));
+                let key = format!("{label}: {}", self.write(args[1], LOWEST_PRECEDENCE));
                 self.call(Builtin::Reduce(*op), &args[..1], &[self.axes(axes), key])
             }
             Op::JoinAlong(a) => {
-                let separator = self.write(args[1], 0);
+                let separator = self.write(args[1], LOWEST_PRECEDENCE);
                 self.call(Builtin::Text(TextOp::Join), &args[..1], &[self.axis(*a), separator])
             }
             Op::Uniform(_) => self.call(Builtin::Uniform, &[], &[self.axes(&expr.ty.axes)]),
             Op::Shift { axis, by } => {
-                let fill = self.write(args[1], 0);
+                let fill = self.write(args[1], LOWEST_PRECEDENCE);
                 let extra = [self.axis(*axis), format!("by: {by}"), format!("fill: {fill}")];
                 self.call(Builtin::Shift, &args[..1], &extra)
             }
@@ -91,7 +96,7 @@ impl Writer<'_> {
                     Op::SuffixSum(_) => Builtin::SuffixSum,
                     _ => Builtin::PrefixSum,
                 };
-                let decay = self.write(args[1], 0);
+                let decay = self.write(args[1], LOWEST_PRECEDENCE);
                 let extra = [self.axis(*a), format!("decay: {decay}")];
                 self.call(function, &args[..1], &extra)
             }
@@ -100,11 +105,11 @@ impl Writer<'_> {
             Op::Len(a) => self.call(Builtin::Len, args, &[self.axis(*a)]),
             Op::Index(a) => format!("index({})", self.axis(*a)),
             Op::Pick(a) => {
-                let index = self.write(args[1], 0);
+                let index = self.write(args[1], LOWEST_PRECEDENCE);
                 self.call(Builtin::Pick, &args[..1], &[self.axis(*a), index])
             }
             Op::Top { axis, into } => {
-                let by = self.write(args[1], 0);
+                let by = self.write(args[1], LOWEST_PRECEDENCE);
                 let mut extra = vec![self.axis(*axis), format!("by: {by}")];
                 if let AxisSize::Fixed(k) = self.graph.axis(*into).size {
                     extra.push(format!("k: {k}"));
@@ -146,14 +151,15 @@ impl Writer<'_> {
         };
 
         // `^` is right-associative, the others are left-associative.
-        let right_associative = u8::from(op == Binary::Pow);
-        let left = self.write(a, precedence + right_associative);
-        let right = self.write(b, precedence + 1 - right_associative);
+        let (left_context, right_context) =
+            if op == Binary::Pow { (precedence + 1, precedence) } else { (precedence, precedence + 1) };
+        let left = self.write(a, left_context);
+        let right = self.write(b, right_context);
         parens(format!("{left} {symbol} {right}"), precedence, outer)
     }
 
     fn call(&mut self, function: Builtin, args: &[ExprRef], extra: &[String]) -> String {
-        let mut parts: Vec<String> = args.iter().map(|a| self.write(*a, 0)).collect();
+        let mut parts: Vec<String> = args.iter().map(|a| self.write(*a, LOWEST_PRECEDENCE)).collect();
         parts.extend_from_slice(extra);
         format!("{}({})", function.name(), parts.join(", "))
     }

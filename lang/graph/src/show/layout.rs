@@ -40,13 +40,14 @@ struct Cell {
 }
 
 pub(super) fn layout(input: &LayoutInput) -> Drawing {
-    let ranks = ranks(input);
-    let mut cells: Vec<Cell> = input.nodes.iter().zip(&ranks).map(|((w, h), rank)| cell(2 * rank, *w, *h)).collect();
+    // Nodes lie on the even layers, which leaves the odd ones for labels.
+    let depths = depths(input);
+    let mut cells: Vec<Cell> = input.nodes.iter().zip(&depths).map(|((w, h), depth)| cell(2 * depth, *w, *h)).collect();
 
     let mut chains: Vec<Vec<usize>> = vec![];
     for (from, to, w, h) in &input.edges {
-        let top = 2 * ranks[*from];
-        let bottom = 2 * ranks[*to];
+        let top = 2 * depths[*from];
+        let bottom = 2 * depths[*to];
         let mut chain = vec![];
         let mut above = *from;
         // The label sits on the layer below its source.
@@ -98,18 +99,18 @@ fn link(cells: &mut [Cell], above: usize, below: usize) {
 }
 
 /// The longest path from a source to each node. The graph is acyclic, so one relaxation round per node suffices.
-fn ranks(input: &LayoutInput) -> Vec<usize> {
-    let mut ranks = vec![0; input.nodes.len()];
+fn depths(input: &LayoutInput) -> Vec<usize> {
+    let mut depths = vec![0; input.nodes.len()];
     for _ in 0..input.nodes.len() {
-        let before = ranks.clone();
+        let before = depths.clone();
         for (from, to, ..) in &input.edges {
-            ranks[*to] = ranks[*to].max(ranks[*from] + 1);
+            depths[*to] = depths[*to].max(depths[*from] + 1);
         }
-        if ranks == before {
+        if depths == before {
             break;
         }
     }
-    ranks
+    depths
 }
 
 fn by_layer(cells: &[Cell]) -> Vec<Vec<usize>> {
@@ -177,11 +178,11 @@ fn align_layer(layer: &[usize], cells: &mut [Cell], down: bool) {
         .iter()
         .map(|i| {
             let cell = &cells[*i];
-            let neighbours = match (down, cell.above.is_empty(), cell.below.is_empty()) {
-                (_, true, true) => return cell.x,
-                (true, false, _) | (false, _, true) => &cell.above,
-                _ => &cell.below,
-            };
+            let (previous, next) = if down { (&cell.above, &cell.below) } else { (&cell.below, &cell.above) };
+            let neighbours = if previous.is_empty() { next } else { previous };
+            if neighbours.is_empty() {
+                return cell.x;
+            }
             neighbours.iter().map(|j| cells[*j].x).sum::<f64>() / neighbours.len() as f64
         })
         .collect();

@@ -1,4 +1,6 @@
 //! Local search: hill climbing, one call at a time, with random restarts.
+//!
+//! A plan is one mesh for each call. The *options* of a call are its candidate meshes, the fastest first.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -47,6 +49,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
         // Most likely no plan fits.
         evaluations_left = evaluations_left.min(budget.plans / 10);
     }
+    // Random restarts: give two or three calls of the best plan a random mesh, and descend again.
     while evaluations_left > 0 {
         let mut meshes = best.meshes.clone();
         for _ in 0..2 + random.below(2) {
@@ -66,7 +69,8 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     best
 }
 
-/// The plan with the fewest settings and weight copies that changing one call at a time finds within [`WORTHWHILE`] of `best`.
+/// Simplifies `best` one call at a time, towards fewer settings and fewer weight copies. The result is slower by at
+/// most the fraction [`WORTHWHILE`].
 pub fn simplified(prices: &Prices, mut best: Price) -> Price {
     let limit = Cost::Seconds(best.cost.seconds() * (1.0 + WORTHWHILE));
     let complexity = |meshes: &[Mesh]| -> usize {
@@ -90,8 +94,11 @@ pub fn simplified(prices: &Prices, mut best: Price) -> Price {
     best
 }
 
-/// The plan with the longest call on its fastest mesh, whose weights the other readers of its model share. If that mesh needs most
-/// of the memory, no change of a single call leads there.
+/// A starting plan that puts the longest call on its fastest mesh, and gives the other readers of that model the same
+/// sharding, so that they share one weight copy.
+///
+/// If that mesh needs most of the memory, hill climbing cannot reach this plan: moving one call at a time adds a copy
+/// that does not fit.
 fn around_longest(prices: &Prices, mut meshes: Vec<Mesh>) -> Vec<Mesh> {
     let calls = prices.calls.all();
     let by_time = |a: &usize, b: &usize| prices.least_seconds(*a).total_cmp(&prices.least_seconds(*b));
@@ -115,6 +122,8 @@ fn overlapping(prices: &Prices, budget: &SearchBudget) -> Vec<Price> {
 
     let mut plans: Vec<Vec<Mesh>> = vec![];
     for [opening, train] in prices.calls.independent_pairs() {
+        // The opening call gets the ranks below `border`, and the trained model the rest. Calls of other models are
+        // tried on either side and on all ranks.
         for &border in &borders {
             for others in [0..border, border..ranks, 0..ranks] {
                 let devices = |call: &Call| match call.model {
@@ -164,6 +173,7 @@ fn descend(prices: &Prices, mut best: Price, evaluations_left: &mut usize) -> Pr
                 if let Some(candidate) = prices.under(&meshes, best.cost) {
                     best = candidate;
                 }
+                // The candidate costs one evaluation, and one more for each memory estimate that it needed.
                 *evaluations_left = evaluations_left.saturating_sub(1 + prices.counted.get() - counted);
             }
         }

@@ -1,4 +1,8 @@
 //! Branch and bound over all plans.
+//!
+//! Calls get their meshes in program order. A partial plan is abandoned as soon as a lower bound on its time reaches
+//! that of the best plan so far. The bound is the largest of three: the load of the busiest device, the critical *path*
+//! of dependent calls, and the total *area* (device-seconds) spread evenly over all devices.
 
 use super::price::{Price, Prices};
 use crate::estimate::simulate::Times;
@@ -86,6 +90,7 @@ impl Search<'_> {
             return self.price(&state.meshes);
         }
 
+        // A reward that runs beside its sampling call has its mesh decided by that call.
         let following = self.prices.calls.following(call, &state.meshes);
         let before = state.devices.clone();
         for option in 0..self.options[call].len() {
@@ -106,9 +111,10 @@ impl Search<'_> {
         }
     }
 
-    /// Prices a whole plan.
+    /// Prices a complete plan, lowers `bound` to its time with unlimited memory, and keeps it if it is the best so far.
     fn price(&mut self, meshes: &[Mesh]) {
-        // All calls get their savings together, so a plan that chooses them by call may be faster, down to the relaxed price.
+        // The search applies each memory saving to all calls or to none. Choosing them per call might be faster, so
+        // only the time without any savings is a valid lower bound.
         let relaxed = self.prices.relaxed(meshes);
         self.bound = self.bound.min(relaxed.cost.seconds());
 

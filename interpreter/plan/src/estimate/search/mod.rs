@@ -67,7 +67,8 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
 
     let placement = placement(calls, &best.meshes);
     let forecast = Forecast::new(calls, &placement);
-    // A plan that lacks only the margin, or host memory, is better than none.
+    // Only exceeding a device's memory is an error. A plan that cuts into the safety margin, or needs too much host
+    // memory, is still returned.
     if forecast.peak().is_none_or(|peak| peak.total() > forecast.device_memory) {
         return Err(Box::new(forecast));
     }
@@ -77,14 +78,16 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
     Ok(SearchResult { placement, best: forecast, runners_up, left })
 }
 
-/// One layout for all calls on all devices, wherever every call can have it.
+/// The plans that run every call on all devices with the same `dp`, `tp` and `pp`: one for each such layout that all
+/// model calls allow.
 fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
     let ranks = prices.calls.costs.cluster.ranks();
     let sharding = |mesh: &Mesh| Layout::of(mesh.layout.dp, mesh.layout.tp, mesh.layout.pp);
-    let calls = prices.options.iter().zip(prices.calls.all());
     // The fastest mesh of each call for each sharding of all devices.
-    let fastest: Vec<IndexMap<Layout, Mesh>> = calls
-        .map(|(options, _)| {
+    let fastest: Vec<IndexMap<Layout, Mesh>> = prices
+        .options
+        .iter()
+        .map(|options| {
             let mut fastest = IndexMap::new();
             for mesh in options.iter().filter(|mesh| mesh.layout.ranks() == ranks) {
                 fastest.entry(sharding(mesh)).or_insert(*mesh);
@@ -111,7 +114,7 @@ fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
     let cluster = calls.costs.cluster;
     let placed = calls.all().iter().zip(meshes);
     let placed = placed.filter(|(call, _)| call.follows.is_none());
-    let placed = placed.map(|(call, mesh)| (call.node, *mesh)).chain(calls.alone());
+    let placed = placed.map(|(call, mesh)| (call.node, *mesh)).chain(calls.standalone_evals());
     let placement = Placement {
         ranks: cluster.ranks(),
         machine: cluster.devices,

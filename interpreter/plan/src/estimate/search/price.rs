@@ -1,4 +1,12 @@
 //! The times of plans, memoised by call and by weight transfer.
+//!
+//! A plan is one mesh for each call, and its *price* is its seconds per iteration, or the reason why it does not fit.
+//! *Savings* are settings that trade time for memory, such as recomputation, ZeRO and offloading. A plan is priced in
+//! up to three steps, each more expensive than the one before:
+//!
+//! * *relaxed*: without savings and with unlimited memory, which gives a lower bound;
+//! * *plain*: without savings, in the real memory;
+//! * with each combination of savings, if the plain plan does not fit or is slowed by a lack of memory.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -117,7 +125,8 @@ impl<'c> Prices<'c> {
         }
 
         let plain = self.exact(relaxed.meshes);
-        if (1.0 - WORTHWHILE) * plain.cost.seconds() <= relaxed.cost.seconds() {
+        let is_near_lower_bound = (1.0 - WORTHWHILE) * plain.cost.seconds() <= relaxed.cost.seconds();
+        if is_near_lower_bound {
             return (plain.cost < limit).then_some(plain);
         }
 
@@ -140,7 +149,7 @@ impl<'c> Prices<'c> {
         let mut best = plain;
         for savings in Savings::all() {
             let meshes = savings.apply(self.calls, meshes);
-            // Not every plan has replicas, or a frozen model.
+            // A saving may change nothing: ZeRO needs replicas, and offloading frozen models needs such a model.
             if tried.contains(&meshes) {
                 continue;
             }
@@ -181,7 +190,8 @@ impl<'c> Prices<'c> {
     /// Seconds of a call with training micro-batches of `pass_tokens`, or of the best size that a run may choose.
     fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: Option<usize>, logits: LogitsExchange) -> f64 {
         let calls = self.calls;
-        let pass_tokens = pass_tokens.filter(|_| calls.all()[call].trains());
+        // Reset the arguments that do not affect this call, so that they share one cache entry.
+        let pass_tokens = if calls.all()[call].trains() { pass_tokens } else { None };
         let logits = if calls.exchanges_logits(&calls.all()[call], mesh) { logits } else { LogitsExchange::default() };
         let key = (call, *mesh, pass_tokens, logits);
         if let Some(cached) = self.seconds.borrow().get(&key) {

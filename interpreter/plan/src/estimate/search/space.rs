@@ -24,11 +24,13 @@ const MAX_DECODE: usize = 1024;
 /// The part of a call's time that a setting must save to be worth writing.
 pub const WORTHWHILE: f64 = 0.01;
 
-/// Every mesh on which a call can run and might fit, the fastest first. `seconds` gives the call's time.
+/// Every mesh on which a call can run and might fit, the fastest first. If none fits, the result is the one mesh that
+/// needs the least memory. `seconds` gives the call's time on a mesh.
 pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Vec<Mesh> {
     let cluster = calls.costs.cluster;
     let Some(model) = call.model else {
-        // A reward that follows its responses has no choice. All devices give the bound on its time.
+        // A reward has a single option. If it runs beside its sampling call, that call decides its real mesh, and all
+        // devices are used here to get a lower bound on its time.
         let ranks = call.follows.map_or(1, |_| cluster.ranks());
         return vec![Mesh { first: 0, layout: Layout::of(ranks, 1, 1) }];
     };
@@ -93,7 +95,8 @@ fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<
                     ep,
                     cp,
                     sp: tp > 1 && !samples,
-                    // Every rank updates all adapters.
+                    // Training with replicas starts from ZeRO-1, except with LoRA, where every rank updates all
+                    // adapters.
                     zero: u8::from(call.trains() && dp > 1 && graph.model(model).lora.is_none()),
                     ..Layout::of(dp, tp, pp)
                 };
@@ -136,11 +139,12 @@ fn least_memory(calls: &Calls, (call, model): (&Call, ModelId), layout: &Layout)
 /// The mesh with more rows at a time than by default: a GPU decodes all its responses together, or [`unsplit`].
 fn with_larger_batches(calls: &Calls, call: &Call, mesh: Mesh) -> Option<Mesh> {
     let Work::Generate(batch) = call.work else {
-        // Other losses gain nothing that the run's own choice of micro-batches does not.
-        return unsplit(call, mesh).filter(|_| calls.costs.workload.limits.extra_forwards > 0.0);
+        // Only a loss that couples the whole minibatch gains from not being split.
+        let has_coupled_loss = calls.costs.workload.limits.extra_forwards > 0.0;
+        return if has_coupled_loss { unsplit(call, mesh) } else { None };
     };
 
-    let responses = batch.own(mesh.layout.dp).responses();
+    let responses = batch.largest_share(mesh.layout.dp).responses();
     let layout =
         Layout { decode: Some((responses.min(MAX_DECODE as f64) as usize).next_power_of_two()), ..mesh.layout };
     let is_larger = responses > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();

@@ -1,4 +1,8 @@
 //! Peak memory of the devices under a plan, and the KV cache capacity that is left.
+//!
+//! Consecutive devices that belong to the same meshes use the same memory, so it is computed once for each such range,
+//! called a *share*. A share's peak is its resident weight copies, its fixed overhead, and the needs of its largest
+//! call.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -107,7 +111,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
     let graph = workload.graph;
     let models = |id: NodeId| {
         let node = graph.dag.node(id);
-        let evaluated = workload.model(id).filter(|_| node.scope != Scope::Step);
+        let evaluated = if node.scope == Scope::Step { None } else { workload.model(id) };
         evaluated.into_iter().chain(node.kind.other_models()).map(move |model| (id, model))
     };
 
@@ -165,11 +169,13 @@ impl Calls<'_> {
     }
 
     /// The evaluation calls without a similar call in the step, and their meshes in a search.
-    pub fn alone(&self) -> impl Iterator<Item = (NodeId, Mesh)> {
+    pub fn standalone_evals(&self) -> impl Iterator<Item = (NodeId, Mesh)> {
         let alone = self.evals.iter().filter(|eval| eval.like.is_none());
         alone.map(|eval| (eval.call.node, eval.alone))
     }
 
+    /// Peak memory and KV cache capacities with a given exchange of logits. `meshes` are those of the step's calls, and
+    /// `evals` those of the evaluations' calls.
     pub(super) fn occupancy_with(&self, meshes: &[Mesh], evals: &[Mesh], logits: LogitsExchange) -> Occupancy {
         let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
@@ -194,6 +200,7 @@ impl Calls<'_> {
 
         let reshardings = self.reshardings(&calls, meshes);
 
+        // Add what else each range holds throughout the run: vision towers, NCCL's buffers and CUDA graphs.
         for share in &mut shares {
             let rank = share.devices.start;
             let models = copies.iter().filter(|copy| copy.mesh.ranks().contains(&rank)).map(|copy| copy.model);
@@ -220,6 +227,7 @@ impl Calls<'_> {
             }
         }
 
+        // Find what each call needs while it runs. A `generate` call sizes its KV cache from the memory that is left.
         let mut needs = vec![];
         let mut caches = BTreeMap::new();
         let mut effective = meshes.to_vec();
@@ -256,10 +264,11 @@ impl Calls<'_> {
                 shared.tokens = shared.tokens.min(capacity.tokens);
                 shared.sequences = shared.sequences.min(capacity.sequences);
 
+                // Lower the call's `decode` if the cache holds fewer responses than it would otherwise run at once.
                 let cap = usual
-                    .own(mesh.layout.dp)
-                    .open(workload.graph.staleness(workload.graph.dag.node(call.node)))
-                    .together(&mesh.layout, &workload.limits)
+                    .largest_share(mesh.layout.dp)
+                    .in_flight(workload.graph.staleness(workload.graph.dag.node(call.node)))
+                    .decoded_at_once(&mesh.layout, &workload.limits)
                     .responses();
                 let running = decoding.concurrency(capacity, &usual).filter(|n| (*n as f64) < cap);
                 if let Some((mesh, running)) = effective.get_mut(index).zip(running) {
@@ -272,6 +281,8 @@ impl Calls<'_> {
             }
             needs.push(need);
         }
+
+        // Calls on one device run one after another, so only the largest counts.
         for share in &mut shares {
             share.add_largest(&needs);
             let activations = &mut share.memory.activations;
@@ -309,7 +320,7 @@ impl Calls<'_> {
     /// Bytes per activation element. A CPU computes in f32 whatever the weights' dtype.
     pub(crate) fn width(&self, call: &Call) -> u64 {
         let dtype = call.model.map(|model| self.costs.workload.dtype(model));
-        let dtype = dtype.filter(|_| !self.costs.cluster.device.is_host());
+        let dtype = if self.costs.cluster.device.is_host() { None } else { dtype };
         memory::element_size(dtype.unwrap_or(Dtype::F32))
     }
 
@@ -326,7 +337,7 @@ impl Calls<'_> {
         let mut memory = self.static_memory(copy.model, &copy.mesh, copy.role);
         let is_host = self.costs.cluster.device.is_host();
         let mut offloaded = Memory::default();
-        let offload = copy.mesh.layout.offload.filter(|_| !is_host);
+        let offload = if is_host { None } else { copy.mesh.layout.offload };
         if offload.is_some() {
             offloaded.optimizer = std::mem::take(&mut memory.optimizer);
         }
@@ -354,7 +365,8 @@ impl Calls<'_> {
             let is_whole = mesh.first == 0 && tp * pp == 1 && zero < 3;
             let shape = &self.costs.workload.shapes[model.0 as usize];
             let table = shape.vocab as f64 * shape.hidden as f64 / shape.parameters() as f64;
-            Some(self.bytes(model) * (table + f64::from(u8::from(!is_whole))))
+            let gathered = if is_whole { 0.0 } else { 1.0 };
+            Some(self.bytes(model) * (table + gathered))
         });
         needs.fold(0.0, f64::max) as u64
     }

@@ -52,6 +52,8 @@ impl Calls<'_> {
         let mut reshardings = Reshardings::default();
         for (node, model, mesh) in uses.clone() {
             let differs = |source: &Mesh| !source.shards_like(mesh);
+            // A model and its frozen copies share a checkpoint. It is loaded on the first mesh of the first of these
+            // models, and resharded from there.
             let relatives = uses.clone().filter(|(_, other, _)| std::ptr::eq(graph.head(*other), graph.head(model)));
             let first = relatives.min_by_key(|(_, other, _)| *other).map(|(.., first)| *first);
             reshardings.loads.extend(first.filter(differs).map(|first| (first, *mesh)));
@@ -93,7 +95,8 @@ impl Reshardings {
     }
 }
 
-/// Reshardings between the same meshes use the same pairs of ranks, and a pair has one communicator per direction.
+/// Bytes of a rank's communicators for these pairs of source and target mesh. Equal routes connect the same ranks, so
+/// they count once.
 fn communicators(routes: impl Iterator<Item = (Mesh, Mesh)>, rank: usize, cluster: &Cluster) -> u64 {
     let mut counted: Vec<(Mesh, Mesh)> = vec![];
     let mut peers = Peers::default();
