@@ -60,9 +60,9 @@ impl Chat<'_> {
         let Chat { job, tokenizer, model, padding_ids } = self;
         store::expire(0, Default::default);
         let conversation = rlhf_data::with_images(Conversation::new(messages))?;
-        let prompt = match conversation.messages.last().filter(|_| !tokenizer.has_template()) {
-            Some(last) => tokenizer.prompt(TextOrChatRef::Text(&last.text()))?,
-            None => tokenizer.prompt(TextOrChatRef::Chat(&conversation))?,
+        let prompt = match conversation.messages.last() {
+            Some(last) if !tokenizer.has_template() => tokenizer.prompt(TextOrChatRef::Text(&last.text()))?,
+            _ => tokenizer.prompt(TextOrChatRef::Chat(&conversation))?,
         };
 
         let length = prompt.len();
@@ -82,6 +82,7 @@ impl Chat<'_> {
         let request = GenerationRequest { max_rows: 1, ..GenerationRequest::new(&prompts, &[0], 1, &sampling, key) };
         let tokenizer_info = TokenizerInfo { eos: tokenizer.eos(), padding_ids, decode: &|ids| tokenizer.decode(ids) };
 
+        // `send` takes the whole answer so far, and emits only the characters that are new.
         let sent = RefCell::new(String::new());
         let send = |answer: &str| {
             let mut sent = sent.borrow_mut();

@@ -67,16 +67,18 @@ pub fn settle(device: Device) -> Result<()> {
 
 /// The CUDA ordinal of a rank, given its index among the ranks that see the same `gpus`.
 pub fn ordinal(local_rank: usize, gpus: usize) -> Result<usize> {
-    match local_rank {
-        // If a scheduler gave several ranks the same GPU, `distinct` names them.
-        _ if gpus == 1 && env::var_os(VISIBLE_DEVICES).is_some() => Ok(0),
-        _ if local_rank < gpus => Ok(local_rank),
-        _ => {
-            let visible = describe_visible(gpus);
-            let message = format!("rank {local_rank} of this machine has no GPU: {visible}");
-            Err(Fault::device(message).help(TOO_FEW_GPUS))
-        }
+    // A scheduler may show each rank a single GPU. If it gave several ranks the same one, `distinct` names them.
+    let has_assigned_gpu = gpus == 1 && env::var_os(VISIBLE_DEVICES).is_some();
+    if has_assigned_gpu {
+        return Ok(0);
     }
+    if local_rank < gpus {
+        return Ok(local_rank);
+    }
+
+    let visible = describe_visible(gpus);
+    let message = format!("rank {local_rank} of this machine has no GPU: {visible}");
+    Err(Fault::device(message).help(TOO_FEW_GPUS))
 }
 
 /// Describes the number of visible GPUs, and the variable that limits it.

@@ -1,8 +1,11 @@
 //! The stop protocol: the ranks' agreement on the iteration after which a run ends early.
 //!
-//! A state can be saved only between iterations. So a rank *commits* to an iteration in the shared store before it changes a model
-//! in it. A signal or a failure closes the run there: all ranks finish the committed iteration, and no later one can be committed.
-//! When all have finished it, whatever they do beyond it has changed nothing. It is cancelled, and their collectives are aborted.
+//! A resume state can be saved only between iterations. So before a rank changes a model, it *commits* to the current
+//! iteration, in a key-value store that all ranks share. A signal or a failure *closes* the run: all ranks still finish
+//! the committed iteration, but no later one can be committed.
+//!
+//! A rank may already be working on a later iteration, but that work cannot have changed a model. So once all ranks
+//! have finished the committed iteration, their calls are cancelled and their collectives are aborted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -36,6 +39,7 @@ pub struct Stop {
 struct Commitment {
     /// The latest iteration that a rank has committed to.
     iteration: usize,
+    /// Set once the run is closed.
     end: Option<StopTime>,
 }
 
@@ -112,8 +116,10 @@ impl Stop {
         let is_due = match commitment.end {
             Some(StopTime::AtOnce) => true,
             Some(StopTime::AfterIteration) if self.done() >= commitment.iteration => {
+                // Each rank adds 1 to a shared counter once. Its later polls add 0, which only reads the counter.
                 let is_new = reported.replace(commitment.iteration) != Some(commitment.iteration);
-                self.control.add(&format!("finished/{}", commitment.iteration), is_new.into())? == self.ranks as i64
+                let finished_ranks = self.control.add(&format!("finished/{}", commitment.iteration), is_new.into())?;
+                finished_ranks == self.ranks as i64
             }
             Some(StopTime::AfterIteration) | None => false,
         };

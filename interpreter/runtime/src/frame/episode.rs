@@ -1,4 +1,8 @@
 //! The record of an episode: a response of several turns, between which an environment replies.
+//!
+//! An *agent* is user code that sends chat requests, and each answered request is a turn. The model name in a request
+//! is its *role*. A *thread* is a sequence of turns in which each continues the previous one; an agent may have
+//! several. A *side call* is a turn of a role that is not trained.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +25,16 @@ pub struct Episode {
     /// The environment's reply before each turn but the first.
     #[serde(rename = "told")]
     pub env_tokens: Vec<EnvTokens>,
-    /// All messages after the prompt. The model has not read a final reply. An agent's have the key `thread`, and the
-    /// sampled ones their role as `model`. The first message of a thread that branches from a turn has that turn as `continues`.
+    /// All messages after the prompt. They may end with a reply of the environment that the model never read.
+    ///
+    /// The messages of an agent have extra keys. `thread` is the number of the message's thread. `model` is the role,
+    /// on sampled messages only. If a thread branches from an earlier turn, its first message has that turn's index as
+    /// `continues`.
     pub messages: Vec<Message>,
     /// The reward of each turn.
     pub rewards: Vec<f64>,
-    /// The sum of the turns' rewards; `otherwise` also if it failed before its first turn.
+    /// The sum of the turns' rewards. An episode that ended by a failure has the environment's `otherwise` value, even
+    /// if it had no turn.
     pub reward: f64,
     pub end: EpisodeEnd,
     /// Whether a request failed. With functions as tools the model is told, and the episode continues.
@@ -100,9 +108,10 @@ impl Episode {
         Vec::from_iter(self.roles()).iter().rposition(|role| !self.side_roles.contains(*role))
     }
 
-    /// The messages that an agent's `turn` has read, and its own.
+    /// The conversation that an agent's `turn` has read, followed by the message that was sampled in that turn.
     pub fn history(&self, turn: usize) -> Vec<Message> {
         let turns = Vec::from_iter(self.messages.split_inclusive(|message| message.get("model").is_some()));
+        // The parent of a turn is the turn that it branches from, or else the previous turn of its thread.
         let parent = |&turn: &usize| {
             let first = &turns[turn][0];
             let branched = first.get("continues").and_then(|parent| parent.as_u64()).map(|parent| parent as usize);
@@ -111,17 +120,23 @@ impl Episode {
         };
 
         let path = Vec::from_iter(std::iter::successors(Some(turn), parent));
-        let request = self.request.iter().filter(|_| path.contains(&0));
-        let messages = request.chain(path.iter().rev().flat_map(|turn| turns[*turn]));
+        let starts_at_first_turn = path.contains(&0);
+        let request = if starts_at_first_turn { &self.request[..] } else { &[] };
+        let messages = request.iter().chain(path.iter().rev().flat_map(|turn| turns[*turn]));
         messages.map(|message| message.without(&["thread", "model", "continues"])).collect()
     }
 
     /// One turn as an episode of its own.
     pub fn turn(&self, turn: usize) -> Episode {
+        // An agent may write assistant messages itself. Those have `thread` but no `model`. Without an agent, no
+        // message has either key.
         let is_sampled = |message: &Message| {
             message.role() == "assistant" && message.get("thread").is_some() == message.get("model").is_some()
         };
-        let replies = self.messages.split(is_sampled).nth(turn).filter(|_| turn > 0).unwrap_or(&self.request);
+        let replies = match turn {
+            0 => &self.request[..],
+            _ => self.messages.split(is_sampled).nth(turn).unwrap_or(&self.request),
+        };
         let reward = self.rewards.get(turn).copied().unwrap_or(0.0);
 
         Episode {

@@ -46,7 +46,7 @@ pub struct QueuedBatch {
     /// The `iteration` and the states that its prompts see. The states are by index, as the bits of f64.
     pub iteration: usize,
     pub states: BTreeMap<u32, Vec<u64>>,
-    /// For each position in the queue, the iteration in which the batch reached it.
+    /// `reached[i]` is the iteration in which the batch was at position `i` of the queue. Position 0 is the front.
     pub reached: Vec<usize>,
 }
 
@@ -59,13 +59,15 @@ pub struct Frame {
     pub round: usize,
     /// The rows that the earlier rounds of this iteration have read.
     pub earlier_rows: BTreeSet<usize>,
-    /// For the frame that joins the rounds: each rollout's slots, as its responses had them in their own rounds.
+    /// Set only in the frame that joins the rounds of `rounds:`: the slot that each response had in its round. A slot
+    /// determines which rank holds a response.
     pub joined_slots: HashMap<RolloutId, Vec<Slot>>,
     /// Rows of the datasets.
     pub rows: BatchRows,
     /// For each row axis that `stale:` reads ahead: this frame's batch, then the following ones.
     pub lookahead: BTreeMap<AxisId, Rc<[(QueuedBatch, Frame)]>>,
-    /// The bindings that prompts read when their batch began. They keep these values.
+    /// The bindings that prompts read, with the values that they had when `stale:` queued the batch. These override the
+    /// values that this iteration computes.
     pub read_ahead: HashMap<ValueId, Value>,
     /// The program's values so far.
     pub env: Env,
@@ -208,7 +210,10 @@ impl Frame {
         group.map_or(Ok(1), |axis| self.env.shapes.length(axis))
     }
 
-    /// For each element of `axes`, the index of the response of a rollout there. The first axis is that of its rows, or a part of it.
+    /// Broadcasts the indices of a rollout's responses over `axes`, and returns them flat. For a rollout over `[B]`
+    /// with two rows, and `axes` of `[B, G]` with groups of three, that is `[0, 0, 0, 1, 1, 1]`.
+    ///
+    /// `axes[0]` must be the rollout's row axis, or a selection of it.
     pub fn response_indices(&self, graph: &Graph, rollout: RolloutId, axes: &[AxisId]) -> Result<Vec<usize>> {
         let shapes = &self.env.shapes;
         let mut rollout_axes = graph.rollout(rollout).axes();

@@ -1,4 +1,7 @@
-//! The rows of pools. Every rank has their cells; a response stays with the holder of its slot in each section.
+//! Pools: datasets that the program fills with `append` while it runs, such as a replay buffer.
+//!
+//! A row has *cells*, which are plain values, and responses. Every rank has all cells. The tokens of a response are on
+//! only one rank of each section, the one that held them when they were appended.
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -17,7 +20,7 @@ use crate::value::{Value, align, numel};
 /// The pools of a run that have had rows.
 pub type Pools = BTreeMap<DataId, PoolRows>;
 
-/// The rows of a pool, by their number among all that it ever had.
+/// The rows of a pool by serial number. A row keeps its number when older rows are dropped.
 #[derive(Clone, Debug, Default)]
 pub struct PoolRows(pub BTreeMap<usize, Rc<PoolRow>>);
 
@@ -79,6 +82,7 @@ impl PoolRows {
         for row in self.0.values() {
             *remaining.entry(key(row)).or_insert(0) += 1;
         }
+        // Going from the oldest row to the newest, keep a row if fewer than `size` rows with its key are newer.
         self.0.retain(|_, row| {
             let newer = remaining.entry(key(row)).or_default();
             *newer -= 1;
@@ -96,6 +100,9 @@ impl Frame {
         let holds = eval(append.condition, axes)?.numbers()?;
         let sources = self.data_rows(graph, axes[0])?;
         let count = holds.len();
+
+        // There is one candidate row per element of `axes`. All lists below are in row-major order, so an index into
+        // one maps to an index into another by the ratio of their lengths.
         let empty_row = |index: usize| PoolRow {
             iteration: self.iteration,
             source: sources[index * sources.len() / count],
@@ -136,9 +143,10 @@ impl Frame {
         rollout_of(id, self.pool_rows[&graph.rollout(id).rows].iter().flat_map(|row| self.aged(row, column)))
     }
 
-    /// A `rollout` column for the rows of the batch. A row without an entry has empty responses.
+    /// Builds a rollout that has, for each data row of the batch, the responses in `column` of the newest pool row that
+    /// came from it. A data row without any pool row gets empty responses.
     pub fn latest_rollout(&self, graph: &Graph, pools: &Pools, column: PoolColumn, id: RolloutId) -> Result<Rollout> {
-        // A pass needs a prompt, though nothing follows it.
+        // A forward pass needs a prompt even for an empty response, so use a dummy token.
         let empty = Rc::new(Response {
             prompt: [0].into(),
             episode: graph.environment(id).map(|_| Episode::skipped()),
@@ -162,7 +170,8 @@ impl Frame {
         Ok(rollout_of(id, responses))
     }
 
-    /// Binds a value column for the rows of the batch. Collective over the section.
+    /// Binds `id` to a value that has, for each data row of the batch, the `column` of the newest pool row that came
+    /// from it. A data row without any pool row gets `otherwise`, or else an empty cell. Collective over the section.
     pub fn load_latest(
         &mut self,
         graph: &Graph,

@@ -18,7 +18,8 @@ pub struct ResponseIndex {
 }
 
 impl ResponseIndex {
-    /// The index of some responses, given the `offsets` of all and their end.
+    /// Indexes the given `responses` of a larger batch, in which response `r` has the tokens
+    /// `offsets[r]..offsets[r + 1]`.
     pub fn new(offsets: &[usize], responses: &[usize]) -> ResponseIndex {
         let all_responses = offsets.len() - 1;
         ResponseIndex {
@@ -34,7 +35,8 @@ impl ResponseIndex {
     pub fn scatter(&self, output: ForwardOutput, tensor: &Tensor) -> Result<Tensor> {
         let mut shape = tensor.size();
         shape[0] = if per_token(output) { self.all_tokens } else { self.all_responses } as i64;
-        if self.is_ascending && shape == tensor.size() {
+        let is_identity = self.is_ascending && shape == tensor.size();
+        if is_identity {
             return Ok(tensor.shallow_clone());
         }
         let zeros = Tensor::f_zeros(shape, (tensor.kind(), tensor.device()))?;
@@ -57,7 +59,8 @@ impl ResponseIndex {
 
     /// Gathers these responses' part of an output of the larger batch.
     pub fn gather(&self, output: ForwardOutput, source: &Tensor) -> Result<Tensor> {
-        if self.is_ascending && self.index(output).size()[0] == source.size()[0] {
+        let is_identity = self.is_ascending && self.index(output).size()[0] == source.size()[0];
+        if is_identity {
             return Ok(source.shallow_clone());
         }
         Ok(source.f_index_select(0, &self.index(output).to_device(source.device()))?)

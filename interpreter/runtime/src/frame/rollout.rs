@@ -1,4 +1,8 @@
 //! A rollout: prompts with their responses. Every rank knows the lengths of all responses, and has the tokens of those it holds.
+//!
+//! With an environment, a response is an *episode* of several turns. The turns of an agent may form several *threads*,
+//! which are separate token sequences. Fields named `…_words` count i64 elements in the packed form that ranks
+//! exchange.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -40,12 +44,15 @@ pub struct Rollout {
 pub struct ResponseInfo {
     /// The response's id within the iteration. Selecting rows preserves it.
     pub id: u64,
+    /// Determines which rank of a section holds the response.
     pub slot: Slot,
     /// A hash of the prompt's tokens, and their number.
     pub prompt_hash: u64,
     pub prompt_tokens: usize,
-    /// Numbers of tokens from the model and from the environment. The marker of a reply's thread counts as one.
+    /// The number of tokens from the model.
     pub tokens: usize,
+    /// The number of tokens from the environment. Each reply outside thread 0 counts one more, for the marker that
+    /// names its thread in the packed form.
     pub env_tokens: usize,
     /// See [`Response::given`].
     pub given: usize,
@@ -120,7 +127,8 @@ impl Response {
         self.text.get_or_init(|| tokenizer.decode(self.last_turn()).into()).clone()
     }
 
-    /// All tokens that precede the model's token at `position`, or its end, in their thread.
+    /// The tokens that the model has read before its token at `position`, within that token's thread. `position` may
+    /// also be the length of the response.
     pub fn context(&self, position: usize) -> Vec<u32> {
         let replies = self.env_tokens.partition_point(|reply| reply.before <= position);
         batch::context(&self.prompt, &self.tokens[..position], &self.env_tokens[..replies])
@@ -163,6 +171,7 @@ impl Response {
 
     /// The thought and the answer of the last turn.
     pub fn split(&self, tokenizer: &Tokenizer) -> SplitTurn {
+        // Tool calls are parsed only if the episode's last assistant message has any.
         let mut messages = self.episode.iter().flat_map(|episode| &episode.messages);
         let calling = messages.rfind(|message| message.role() == "assistant").filter(|last| !last.calls().is_empty());
         let tools = calling.and_then(|_| tokenizer.call_format().ok()).map(|format| Tools { format, schemas: &[] });

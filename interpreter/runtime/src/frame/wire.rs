@@ -129,9 +129,11 @@ impl Rollout {
         Ok(moved)
     }
 
-    /// Serializes one part of some responses. [`Contents::Tokens`] is i32 and has, for each response: its prompt unless that
-    /// repeats the previous one, its tokens, and a position and an id for each token of the environment. A negative id
-    /// before a reply is its thread.
+    /// Serializes one part of some responses.
+    ///
+    /// [`Contents::Tokens`] is an i32 vector. Each response begins with its prompt, which is omitted if the previous
+    /// response has the same one. Then come the model's tokens, and then a pair `(position, token id)` for each token
+    /// of the environment. A reply outside thread 0 begins with the extra pair `(position, -thread)`.
     pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
         let mut image_bytes = vec![];
         let mut ids = vec![];
@@ -148,8 +150,10 @@ impl Rollout {
                     images::pack(held.later_images(), &mut image_bytes)?;
                 }
                 Contents::Tokens => {
-                    let prompt = held.prompt.iter().filter(|_| has_prompt);
-                    ids.extend(prompt.chain(&held.tokens).map(|id| *id as i32));
+                    if has_prompt {
+                        ids.extend(held.prompt.iter().map(|id| *id as i32));
+                    }
+                    ids.extend(held.tokens.iter().map(|id| *id as i32));
                     for EnvTokens { before, tokens, thread } in &held.env_tokens {
                         if *thread > 0 {
                             ids.extend([*before as i32, -(*thread as i32)]);
@@ -176,9 +180,11 @@ impl Rollout {
     fn packed_size(&self, responses: &[usize], part: Contents) -> usize {
         let size = |(response, has_prompt): (usize, bool)| {
             let info = &self.infos[response];
+            let prompt_tokens = if has_prompt { info.prompt_tokens } else { 0 };
+            let prompt_image_words = if has_prompt { info.prompt_image_words } else { 0 };
             match part {
-                Contents::Tokens => usize::from(has_prompt) * info.prompt_tokens + info.tokens + 2 * info.env_tokens,
-                Contents::Images => usize::from(has_prompt) * info.prompt_image_words + info.image_words,
+                Contents::Tokens => prompt_tokens + info.tokens + 2 * info.env_tokens,
+                Contents::Images => prompt_image_words + info.image_words,
                 Contents::Routing => info.routing_words,
                 Contents::Logp => info.tokens,
                 Contents::Episode => info.episode_words,
@@ -208,6 +214,7 @@ impl Rollout {
             }
             let tokens = ids.by_ref().take(info.tokens).collect();
             let replies = Vec::from_iter(ids.by_ref().take(2 * info.env_tokens));
+            // Pairs with the same position form one reply. If the first id is negative, it is the thread marker.
             let reply = |pairs: &[[u32; 2]]| EnvTokens {
                 before: pairs[0][0] as usize,
                 thread: (pairs[0][1] as i32).min(0).unsigned_abs() as usize,

@@ -1,4 +1,7 @@
 //! Batches that are drawn from all rows at once: by `weight`, by `by`, and from pools.
+//!
+//! Each candidate row gets a sort key, and the batch consists of the rows with the smallest keys. With `by` the key is
+//! the negated score. Otherwise it is random, and tends to be smaller for a larger weight.
 
 use std::collections::BTreeSet;
 
@@ -32,8 +35,11 @@ impl Schedule<'_> {
         self.draw(load, candidates.map(|(number, _)| *number).collect(), &BTreeSet::new(), iteration, iteration)
     }
 
-    /// Draws at most one batch of distinct `candidates`. With `by`, the `pending` rows rank last. `key` seeds the draw,
-    /// and must differ between draws from one dataset.
+    /// Draws at most one batch of distinct `candidates`. `key` seeds the draw, and must differ between draws from one
+    /// dataset.
+    ///
+    /// The `pending` rows are in earlier batches whose results have not updated the scores yet. With `by` they rank
+    /// last, so that they are not drawn again at once.
     pub(super) fn draw(
         &self,
         (data, axis, filter): Load,
@@ -77,7 +83,12 @@ impl Schedule<'_> {
                     return invalid(root, "a weight is finite and at least 0; `clamp` keeps it so");
                 }
                 // Exponential waiting times give a weighted sample without replacement (Efraimidis and Spirakis, 2006).
-                _ => ranked.extend((score > 0.0).then(|| (-(-uniform).ln_1p() / score, uniform, *row))),
+                _ if score > 0.0 => {
+                    let waiting_time = -(-uniform).ln_1p() / score;
+                    ranked.push((waiting_time, uniform, *row));
+                }
+                // A row of weight 0 is never drawn.
+                _ => {}
             }
         }
 

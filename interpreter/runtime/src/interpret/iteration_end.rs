@@ -1,7 +1,11 @@
 //! The end of an iteration: the ranks sum their tallies (bytes of weights moved, requests to save), and rank 0 reports.
 //!
-//! If ranks [overlap iterations](rlhf_plan::program::RankProgram), a rank closes one before its first update in the next, or
-//! else after its calls of the next. So sampling waits for no other model's training, and no rank gets further ahead.
+//! An iteration is *open* from its start until the rank *closes* it: the rank waits for the tallies of all others,
+//! which show that they have finished the iteration too.
+//!
+//! If ranks [overlap iterations](rlhf_plan::program::RankProgram), a rank closes iteration `i` just before its first
+//! update in `i + 1`. A rank without updates closes it after its calls of `i + 1`. So sampling does not wait for the
+//! training of another model, and no rank has more than two open iterations.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -76,7 +80,8 @@ impl Rank<'_> {
         Ok(self.apply_tally(&sum))
     }
 
-    /// The bytes of weights that this rank has moved since the last tally, and its two requests to save.
+    /// This rank's tally: the bytes of weights that it has moved since the last tally, whether it asks to save the
+    /// models, and whether it asks to save the resume state.
     fn tally(&mut self) -> Tensor {
         let [models, state] = self.saver.requests();
         Tensor::from_slice(&[self.copies.take_moved() as i64, models.into(), state.into()])
@@ -84,8 +89,9 @@ impl Rank<'_> {
 
     /// Applies the sum of all ranks' tallies. Returns the bytes that they moved.
     fn apply_tally(&mut self, sum: &Tensor) -> u64 {
-        self.saver.agreed([1, 2].map(|i| sum.int64_value(&[i]) > 0));
-        sum.int64_value(&[0]) as u64
+        let [moved_bytes, model_requests, state_requests] = [0, 1, 2].map(|i| sum.int64_value(&[i]));
+        self.saver.agreed([model_requests > 0, state_requests > 0]);
+        moved_bytes as u64
     }
 
     fn other_ranks(&self) -> Vec<usize> {
@@ -110,7 +116,8 @@ impl Rank<'_> {
             None => self.all_reduce_tally()?,
         };
 
-        // An iteration without an update is not committed yet, and a reported one is never taken back.
+        // A stop must not discard an iteration that was reported. Updates commit to their iteration, but this one may
+        // have had none.
         self.watchdog.stop().commit(iteration)?;
         self.watchdog.stop().finished(iteration);
         if let Some(oldest) = open.pop_front() {

@@ -1,4 +1,8 @@
 //! The queue of batches that partial rollouts read ahead. Every rank keeps it, as it keeps the data cursor.
+//!
+//! With partial rollouts, a `generate` call begins the responses of a batch some iterations before the step uses them.
+//! So the rows and prompts of that batch must be fixed early. The front of the queue is the batch that the step uses
+//! now, and up to `depth` later batches follow it.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +35,7 @@ impl Schedule<'_> {
 
         let prompts = BTreeSet::from_iter(calls().flat_map(|node| node.kind.exprs()).flat_map(|e| graph.unfolded(e)));
         let rounds = graph.refill.filter(|refill| refill.rows == axis).map_or(1, |refill| refill.rounds);
-        let is_adaptive = graph.priority(axis).is_some_and(|priority| {
+        let priority_reads_state = graph.priority(axis).is_some_and(|priority| {
             graph.unfolded(priority.expr()).iter().any(|e| matches!(graph.expr(*e).op, Op::State(_)))
         });
 
@@ -42,10 +46,14 @@ impl Schedule<'_> {
             let number = queue.back().map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
             // With `rounds:` the iteration that will use a batch is not known.
             let prompt_iteration = if rounds == 1 { number } else { iteration };
-            let queued = queue.iter().filter(|_| rounds > 1 || is_adaptive).flat_map(|batch| &batch.rows);
-            let pending = queued.chain(earlier_rows).copied().collect();
+
+            // `by` ranks the pending rows last, to avoid drawing them again.
+            let mut pending = earlier_rows.clone();
+            if rounds > 1 || priority_reads_state {
+                pending.extend(queue.iter().flat_map(|batch| &batch.rows));
+            }
             let rows = match self.next_batch(load, prompt_iteration, &pending, &mut position.cursors) {
-                // `where` may have no rows yet. The open batches come first, and this one is read again later.
+                // No row may meet the `where` condition yet. Use the queued batches first, and try again later.
                 Err(fault) if fault.diagnostic.code == Code::TooFewRows && !queue.is_empty() => break,
                 rows => rows?,
             };
@@ -91,6 +99,7 @@ impl Schedule<'_> {
                 Err(fault) if fault.diagnostic.code == Code::TooFewRows => break,
                 rows => rows?,
             };
+            // The snapshots of per-row states belong to the old rows.
             batch.states.retain(|state, _| self.setup.graph.states[*state as usize].per.is_none());
             pending.extend(&batch.rows);
             queue.push_back(batch);

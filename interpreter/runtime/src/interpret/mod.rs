@@ -85,6 +85,7 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     };
     let watchdog = &Watchdog::start(&*meeting.world, meeting.hosts.clone(), meeting.device, limits, stop.clone());
 
+    // `Rank::start` stores the `Setup` here, so that it outlives the rank that borrows it.
     let setup = &mut None;
     let started = guarded(move || Rank::start(job, meeting, watchdog, setup));
     let mut rank = started.map_err(|fault| watchdog.explain(fault))?;
@@ -210,7 +211,8 @@ impl Rank<'_> {
         let (reads, updates) = remaining.split_at(first_update);
         self.run_list(reads, Scope::Step, &mut current.frame)?;
 
-        // No model changes before all ranks have finished the previous iteration, so a failure leaves updates of one at most.
+        // Wait until all ranks have finished the previous iteration before changing a model. Then a failure leaves at
+        // most one iteration with only some of its updates.
         if !updates.is_empty() {
             self.close_previous(open)?;
         }

@@ -43,6 +43,7 @@ impl Rank<'_> {
         for &instruction in list {
             match instruction {
                 Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => self.call(id, frame)?,
+                // A node has one `Receive` per sender, but its results are joined only once.
                 Instruction::Receive { node, from } if self.setup.program.senders(node)[0] != from => {}
                 Instruction::Call(id) | Instruction::Receive { node: id, .. } => {
                     let node = graph.dag.node(id);

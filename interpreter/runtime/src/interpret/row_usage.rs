@@ -53,8 +53,10 @@ impl Schedule<'_> {
 
     /// Reports the ignored columns of held-out datasets, unless the line about the training data already names them.
     fn announce_held_out(&self) {
-        let loads = self.reported_loads().into_iter().filter(|_| self.setup.last > 0);
-        let training = Vec::from_iter(loads.map(|(data, ..)| self.data_use(data)).chain([DataUse::default()]));
+        let loads = if self.setup.last > 0 { self.reported_loads() } else { vec![] };
+        // The empty summary is included so that a dataset with nothing to report never gets a line.
+        let training =
+            Vec::from_iter(loads.into_iter().map(|(data, ..)| self.data_use(data)).chain([DataUse::default()]));
 
         for (data, table) in (0..).map(DataId).zip(&self.setup.tables) {
             let usage = self.data_use(data);
@@ -115,6 +117,7 @@ impl Schedule<'_> {
         graph.loads(Scope::Step).filter(|(data, ..)| self.setup.rank == 0 && graph.pool(*data).is_none()).collect()
     }
 
+    /// The status line about a dataset at the start, such as "data  80 of 100 rows of `train`, in 10 iterations of 8".
     fn planned_rows(&self, load @ (data, axis, _): Load) -> String {
         let table = &self.setup.tables[data.0 as usize];
         let rows = table.rows();

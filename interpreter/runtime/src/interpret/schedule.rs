@@ -1,4 +1,6 @@
 //! The data schedule and the carried state: the rows and the values of `state`s that each iteration begins with.
+//!
+//! The *cursor* of a dataset counts the rows that have been read from it, over all epochs.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -83,7 +85,8 @@ impl<'a> Schedule<'a> {
         Ok(())
     }
 
-    /// Moves past an iteration that has read the data up to `position`.
+    /// Moves past an iteration that has read the data up to `position`. This applies the iteration's new states and
+    /// pool rows, records which rows it used, and frees the images that are no longer needed.
     pub fn advance(&mut self, position: Position, frame: &mut Frame) {
         self.position = position;
         self.position.states.extend(frame.next.drain());
@@ -266,6 +269,7 @@ impl<'a> Schedule<'a> {
         graph.loads(Scope::Eval(eval as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
     }
 
+    /// The batch that begins at `cursor`, for a dataset without `where`, `by` or `weight`.
     fn batch_at(&self, data: DataId, axis: AxisId, cursor: usize) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
         let rows = self.setup.tables[data.0 as usize].rows();

@@ -67,7 +67,10 @@ fn check_unanswered(setup: &Setup, node: &Node, rollout: &Rollout, frame: &Frame
     let key = format!("R415 rollout {}", node.name);
     let is_scored = graph.metrics.iter().any(|metric| metric.name == "reward") || graph.reads(rollout.id, Member::Text);
     let scores = needs::reward(graph, rollout.id).and_then(|value| frame.env.values.get(&value));
-    let Some(scores) = scores.filter(|_| is_scored && !setup.has_warned(&key)) else { return Ok(()) };
+    let Some(scores) = scores else { return Ok(()) };
+    if !is_scored || setup.has_warned(&key) {
+        return Ok(());
+    }
 
     let scores = scores.numbers()?;
     let group_size = frame.group_size(graph, rollout.id)?.max(1);

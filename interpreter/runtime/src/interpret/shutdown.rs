@@ -23,7 +23,7 @@ impl Rank<'_> {
 
         // A lost connection or a cancellation only follows from a cause elsewhere.
         let is_consequence = |fault: &Fault| fault.lost.is_some() || progress::is_cancelled();
-        let stall = self.watchdog.failure().filter(|_| fault.is_some());
+        let stall = if fault.is_some() { self.watchdog.failure() } else { None };
         let local_cause = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
 
         if let Some(fault) = &fault {
@@ -41,10 +41,13 @@ impl Rank<'_> {
             }
         }
 
-        let orphaned = fault.as_ref().filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
-        let orphaned = orphaned.map(|_| Fault::code(Code::RankLost, "the `rlhf` process that started it has exited"));
-        // The signal that stops a rank may have ended a program that its reward had started.
-        let failure = orphaned.as_ref().or(local_cause.as_ref().filter(|_| !stop.is_asked()));
+        let is_orphaned = fault.is_some() && IS_ORPHANED.load(Ordering::SeqCst);
+        let orphaned =
+            is_orphaned.then(|| Fault::code(Code::RankLost, "the `rlhf` process that started it has exited"));
+        // After a stop request, a local error does not count as a failure: the same signal may have killed a
+        // subprocess of a reward.
+        let local_failure = if stop.is_asked() { None } else { local_cause.as_ref() };
+        let failure = orphaned.as_ref().or(local_failure);
         let status = self.status(&open, fault.is_some(), failure);
 
         // Agree on what can be saved, and save it.
@@ -98,12 +101,16 @@ impl Rank<'_> {
         Err(failure)
     }
 
+    /// This rank's progress, from which the ranks decide what can be saved. `is_early` says that its loop did not reach
+    /// the end.
     fn status(&self, open: &VecDeque<OpenIteration>, is_early: bool, failure: Option<&Fault>) -> RankStatus {
         let stop = self.watchdog.stop();
         let changes = &self.trainer.changes;
         let changed = self.setup.changed_models().into_iter();
         let held = changed.filter(|(_, copy)| self.copies.get(*copy).is_ok());
 
+        // List the rollouts of `stale` calls that exist already, as (iteration, node): those of the resume state, and
+        // those of open iterations.
         let next = self.saver.resumed().iteration + 1;
         let mut rollouts = Vec::from_iter(self.saver.resumed_rollouts().into_iter().map(|node| (next, node)));
         for (node, _) in self.setup.stale_calls() {
@@ -131,7 +138,8 @@ impl Rank<'_> {
 
         // If iterations overlap, the last one that all have finished may not be reported yet.
         let is_unreported = open.front().is_some_and(|oldest| oldest.frame.iteration <= iteration);
-        if let Some(last) = is_unreported.then(|| open.pop_front()).flatten()
+        let unreported = if is_unreported { open.pop_front() } else { None };
+        if let Some(last) = unreported
             && self.setup.rank == 0
             && let Err(fault) = guarded(|| self.report(last, open.front()))
         {

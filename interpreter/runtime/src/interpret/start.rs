@@ -57,7 +57,8 @@ impl<'a> Rank<'a> {
         // Derive this rank's instructions.
         let mut placement = job.placement.clone();
         match machines.block() {
-            // One machine can rehearse the routes of a plan for several.
+            // All ranks are on one machine. Pretend that they are on the machines of the plan, so that its routes can
+            // be tried here.
             Some(size) if size == world.size() => machines = Machines::blocks(size, placement.machine),
             // Results of calls prefer a sender on the same machine only if machines are equal blocks of consecutive
             // ranks. Weight transfers prefer one in any case.
@@ -149,7 +150,9 @@ impl<'a> Rank<'a> {
 fn warn_of_soft_caps(setup: &Setup) {
     let mut models = (0..).map(ModelId).zip(&setup.graph.models);
     let capped = models.find(|(id, _)| setup.config(*id).attention_cap.is_some());
-    if let Some((_, model)) = capped.filter(|_| setup.device.is_cuda()) {
+    if let Some((_, model)) = capped
+        && setup.device.is_cuda()
+    {
         let message = format!(
             "`{}` soft-caps its attention scores, so training, scoring and prefill run without FlashAttention",
             model.name
@@ -171,11 +174,14 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
         };
         let declared = graph.rollout(call.rollout);
         let rows = graph.origin(declared.rows);
-        // A condition on rows may be there to leave out the long ones.
+        // Skip a dataset with `where`: its condition may leave out exactly the rows that are too long.
         let takes_all = graph
             .loads(node.scope)
             .any(|(data, axis, filter)| axis == rows && filter.is_none() && graph.pool(data).is_none());
-        let Some(table) = table_of(setup, call.prompt).filter(|_| takes_all) else {
+        if !takes_all {
+            continue;
+        }
+        let Some(table) = table_of(setup, call.prompt) else {
             continue;
         };
 
@@ -210,5 +216,5 @@ fn table_of(setup: &Setup, root: ExprRef) -> Option<usize> {
 
     let mut tables = values_read(graph, root).map(|value| loaded.get(&value).copied());
     let first = tables.next()?;
-    first.filter(|_| tables.all(|table| table == first))
+    if tables.all(|table| table == first) { first } else { None }
 }

@@ -27,12 +27,15 @@ pub fn check(setup: &Setup, rewards: &Rewards, frame: &Frame) {
         let key = format!("R418 {}", node.name);
         let reads_text = graph.reads(id, Member::Text);
         let is_read = reads_text || graph.reads(id, Member::Answer);
-        let Some(rollout) = frame.rollouts.get(&id).filter(|_| is_read && !setup.has_warned(&key)) else { continue };
+        if !is_read || setup.has_warned(&key) {
+            continue;
+        }
+        let Some(rollout) = frame.rollouts.get(&id) else { continue };
 
         let tokenizer = setup.tokenizer_of(id);
         let mut tokens = frequent_special_tokens(tokenizer, rollout);
         if splits_thoughts || !reads_text {
-            // The tags of a thought have served to find the answer.
+            // Tags such as `<think>` were used to split the answer from the thought, so do not warn of them.
             tokens.retain(|token| tokenizer.decode_with_tags(&[*token]).is_empty());
         }
         if tokens.is_empty() {
@@ -47,7 +50,8 @@ pub fn check(setup: &Setup, rewards: &Rewards, frame: &Frame) {
     }
 }
 
-/// The special tokens in more than a quarter of the responses, and at least two, except those of the chat format.
+/// The special tokens that occur in more than a quarter of the inspected responses, and in at least two of them. BOS,
+/// EOS, padding and the tokens of the chat template do not count.
 fn frequent_special_tokens(tokenizer: &Tokenizer, rollout: &Rollout) -> Vec<u32> {
     let mut special = BTreeSet::from_iter(tokenizer.special().iter().filter_map(|text| tokenizer.id_of(text)));
     let delimiters = tokenizer.eos().iter().copied().chain(tokenizer.bos()).chain(tokenizer.pad());

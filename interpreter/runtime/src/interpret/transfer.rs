@@ -1,4 +1,8 @@
 //! The instructions that move data: results of calls to sections that did not take part, and weights between copies.
+//!
+//! A *section* is a range of ranks that run the same calls. In each section one rank, the *holder*, has the tokens and
+//! per-token values of a response; the response's *slot* determines which. Results travel as a *parcel*, a list of
+//! tensors whose last one has the call's seconds.
 
 use std::time::Instant;
 
@@ -29,14 +33,16 @@ impl Rank<'_> {
         let is_sent = |slot: Slot| {
             source.start + slot.holder(source.len()) == setup.rank && target.start + slot.holder(target.len()) == to
         };
-        let is_first =
+        // Several ranks may send to `to`. Only the first of them sends the LM head.
+        let is_first_sender =
             source.start + Slot::overlapping(to - target.start, target.len(), source.len()).start == setup.rank;
 
         guarded(|| {
             let mut parcel = match &node.kind {
                 NodeKind::Generate { rollout, model, .. } => {
                     let rollout = frame.rollout(setup.graph, *rollout)?;
-                    // Only the sampling model reads its routing, and the first section saves the pools.
+                    // The MoE routing is needed by a section with a copy of the model that sampled, and by the first
+                    // section, which saves the pools.
                     let mut copies = setup.program.copies.iter().filter(|copy| copy.model == *model);
                     let needs_routing =
                         target.start == 0 || copies.any(|copy| copy.mesh.ranks().contains(&target.start));
@@ -58,8 +64,10 @@ impl Rank<'_> {
                         }
                         parcel.push(values.f_view(-1)?);
                     }
-                    let head = distribution(forward).and_then(|id| frame.env.distributions.get(&id));
-                    parcel.extend(head.filter(|_| is_first).map(|distributions| distributions.head.reshape(-1)));
+                    let distributions = distribution(forward).and_then(|id| frame.env.distributions.get(&id));
+                    if is_first_sender && let Some(distributions) = distributions {
+                        parcel.push(distributions.head.reshape(-1));
+                    }
                     parcel
                 }
                 NodeKind::Reward { value, .. } => {
@@ -90,6 +98,7 @@ impl Rank<'_> {
 
         let target = setup.program.section(setup.rank);
         let source = setup.program.section(from);
+        // For a response that this rank holds: the index of the parcel in which it arrives.
         let sender = |slot: Slot| {
             let is_held_here = target.start + slot.holder(target.len()) == setup.rank;
             is_held_here.then(|| source.start + slot.holder(source.len()) - from)
@@ -138,10 +147,12 @@ impl Rank<'_> {
         // Within the step, only an EMA and a prefetch read a model as this iteration's training leaves it.
         let is_after_update =
             scope != Scope::Step || program.toward.values().chain(&program.prefetched).any(|copy| *copy == to);
-        self.sync_weights((from, to), frame.iteration - usize::from(!is_after_update), scope, frame)
+        let version = if is_after_update { frame.iteration } else { frame.iteration - 1 };
+        self.sync_weights((from, to), version, scope, frame)
     }
 
-    /// Refreshes the prefetched copies in the first iteration of a resumed run, for which none has prefetched them.
+    /// Brings the prefetched copies up to date. Usually the previous iteration has done so, and this moves nothing. It
+    /// is needed in the first iteration of a resumed run.
     pub fn refresh_prefetched(&mut self, frame: &mut Frame) -> Result<()> {
         let program = &self.setup.program;
         for &instruction in &program.step {

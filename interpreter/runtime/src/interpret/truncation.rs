@@ -82,9 +82,9 @@ fn open_ended_rollout(graph: &Graph, node: &Node) -> Option<(RolloutId, usize)> 
     let NodeKind::Generate { rollout, sampling, .. } = &node.kind else { return None };
     let AxisSize::Ragged(limit) = graph.axis(graph.rollout(*rollout).tokens).size else { return None };
 
-    // A call may continue a selection of the responses.
-    let maker = |id| graph.maker(id).and_then(NodeKind::rollout);
-    let is_continued = graph.kinds().any(|kind| kind.start().source().and_then(maker) == Some(*rollout));
+    // Truncation is intended if another call continues these responses, or a selection of them, with `prefix:`.
+    let original_rollout = |id| graph.maker(id).and_then(NodeKind::rollout);
+    let is_continued = graph.kinds().any(|kind| kind.start().source().and_then(original_rollout) == Some(*rollout));
     (limit > LABEL_TOKENS && sampling.min_tokens < limit && !is_continued).then_some((*rollout, limit))
 }
 

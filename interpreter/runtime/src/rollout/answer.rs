@@ -1,4 +1,7 @@
-//! `answer`: responses from the data. Texts get the end token where `end:` holds, and messages continue a chat.
+//! `answer`: makes a rollout from responses that are given, usually by the data, rather than sampled.
+//!
+//! A response is a text, which gets the end token unless `end:` is false, or a list of messages that continue the
+//! prompt's chat.
 
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
@@ -99,7 +102,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         warn_of_equal_pair(call, &held, frame)?;
     }
 
-    // An open response is unfinished, but does not count as truncated above.
+    // So far `finished` has meant "not truncated". A response that is empty or has `end: false` is unfinished too.
     for (info, ending) in infos.iter_mut().zip(endings) {
         info.finished &= ending == Ending::Closed && info.tokens > 0;
     }
@@ -137,6 +140,7 @@ fn warn_of_equal_pair(call: RolloutCall, held: &[Option<Rc<Response>>], frame: &
         })
     };
 
+    // The ranks agree on the last such response, so that all name the same row. -1 stands for none.
     let last_held = (0..held.len()).rfind(has_twin).map_or(-1, |at| at as i64);
     let last = frame.env.shapes.all_reduce(&Tensor::from(last_held), Combine::Max).int64_value(&[]);
     let Ok(at) = usize::try_from(last) else { return Ok(()) };
@@ -189,7 +193,9 @@ fn tokenize(
         if is_unmasked {
             answer.warnings.extend(unmasked_message(response));
         }
-        answer.warnings.extend(empty_answer(response).filter(|_| is_from_data));
+        if is_from_data {
+            answer.warnings.extend(empty_answer(response));
+        }
         for warning in &mut answer.warnings {
             warning.message = format!("row {}: {}", row_number(&rows, i), warning.message);
         }

@@ -10,8 +10,12 @@ use crate::frame::Frame;
 pub fn source(call: RolloutCall) -> Option<RolloutId> {
     let graph = call.setup.graph;
     let NodeKind::Answer { text, .. } = call.node.kind else { return None };
-    let mut parts = graph.unfolded(text).into_iter().filter(|_| graph.expr(text).ty.elem == Elem::Chat);
-    parts.find_map(|part| {
+    if graph.expr(text).ty.elem != Elem::Chat {
+        return None;
+    }
+
+    // Look for a subexpression that is the `.chat` member of some rollout.
+    graph.unfolded(text).into_iter().find_map(|part| {
         let Op::Value(value) = graph.expr(part).op else { return None };
         graph.kinds().find(|kind| kind.members().contains(&(Member::Chat, value)))?.rollout()
     })

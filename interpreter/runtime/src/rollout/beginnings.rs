@@ -26,7 +26,8 @@ pub struct Beginnings<'a> {
     condition: Option<Vec<f64>>,
     keep: Option<Vec<f64>>,
     prefixes: Option<Prefixes>,
-    /// The responses of a group are adjacent, and usually have one prefix.
+    /// A cache of the last prefix that was tokenized. The responses of a group are adjacent, and usually share their
+    /// prefix.
     last_encoded: Cell<Option<EncodedPrefix>>,
 }
 
@@ -44,7 +45,8 @@ enum Prefixes {
         texts: Value,
         limit: usize,
     },
-    /// A rollout that has the responses which this rank continues, and the index in it for each new one.
+    /// New response `i` continues response `indices[i]` of `source`. `source` has the tokens of those that this rank
+    /// continues.
     Responses {
         source: Rollout,
         indices: Vec<usize>,
@@ -93,8 +95,9 @@ impl<'a> Beginnings<'a> {
             return Err(Fault::code(Code::NotFinite, format!("`keep:` is {keep} for row {row}"))
                 .help("it is a number of tokens; `max(…, 0)` keeps it from being negative"));
         }
-        let Some(prefixes) = self.prefixes.as_ref().filter(|_| keep >= 1.0) else {
-            return Ok(OpenResponse::default());
+        let prefixes = match &self.prefixes {
+            Some(prefixes) if keep >= 1.0 => prefixes,
+            _ => return Ok(OpenResponse::default()),
         };
 
         let (mut tokens, is_finished) = self.prefix(prefixes, index, prompt)?;
@@ -157,6 +160,7 @@ impl<'a> Beginnings<'a> {
         Ok((tokens, is_finished))
     }
 
+    /// The index of a response's prompt. There is one slot per response, so this divides by the group size.
     fn prompt(&self, response: usize) -> usize {
         response * self.batch.prompts.len() / self.batch.assignment.slots.len()
     }

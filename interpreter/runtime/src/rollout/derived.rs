@@ -53,7 +53,11 @@ pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> R
     bind_rollout(setup, selected?, members, frame)
 }
 
-/// Splits every response into steps, and gives both axes of the steps their lengths.
+/// Splits every response into steps, and returns a rollout with one response per step. The prompt of a step is
+/// everything before it.
+///
+/// It also records two axes in `shapes`: the ragged `axis` of each response's steps, and the row axis of the new
+/// rollout, which lists all steps flat.
 fn split_steps(
     setup: &Setup,
     source: &Rollout,
@@ -180,7 +184,7 @@ fn step_ranges(ids: &[u32], separator: &str, max_steps: usize, decode: &dyn Fn(&
     let mut start: usize = 0;
     let is_blank = |step: &Range<usize>| decode(&ids[step.clone()]).trim().is_empty();
     for end in 1..=ids.len() {
-        // A token has at least one byte.
+        // Decode only the last few tokens. Each has at least one byte, so a separator that ends here lies within them.
         let tail = start.max(end.saturating_sub(separator.len() + 1));
         if end < ids.len() && !decode(&ids[tail..end]).contains(separator) {
             continue;

@@ -58,7 +58,7 @@ impl Rewards<'_> {
             members.clone().find(|(_, value)| graph.expr(*arg).op == Op::Value(*value)).map(|(member, _)| *member)
         };
         let is_text = |arg: &ExprRef| member_of(arg).is_some();
-        // The length of a ragged axis may be that of the responses.
+        // A ragged axis may depend on the lengths of the responses, which are not known before sampling.
         let has_lengths =
             |e: &ExprRef| graph.expr(*e).ty.axes.iter().any(|a| matches!(graph.axis(*a).size, AxisSize::Ragged(_)));
         let is_known =
@@ -77,6 +77,8 @@ impl Rewards<'_> {
             };
             let axes = &graph.value(*value).ty.axes;
             let shapes = &frame.env.shapes;
+            // A reward can begin early if it is called once per response of this rollout, and lacks only the response's
+            // text.
             if *axes != graph.value(*text).ty.axes
                 || scored_rollout(graph, args) != Some(call.rollout)
                 || !args.iter().all(|arg| is_text(arg) || is_known(arg))
@@ -105,7 +107,7 @@ impl Rewards<'_> {
             let mut context = self.context(id, started.workers()?, &responses, frame)?;
             let group = frame.group_size(graph, call.rollout)?;
             let prompt = |r: &usize| prompt_json(graph, call.prompt, &prompts[r / group].chat());
-            context.prompts = responses.iter().filter(|_| started.asks_prompts).map(prompt).collect();
+            context.prompts = if started.asks_prompts { responses.iter().map(prompt).collect() } else { vec![] };
             let contexts = (0..responses.len()).map(|at| context.select(&[at]));
 
             let texts = declared.params.iter().cloned().enumerate().filter_map(|(position, (name, elem))| {
@@ -148,8 +150,12 @@ impl EarlyCalls {
             for TextParam { position, name, elem, member } in texts {
                 arguments[position] = argument(&name, elem, &Scalar::Text(Some(rule.member(member, &response))));
             }
-            context.texts.extend(asks_texts.then(|| Some(rule.for_rewards(&response))));
-            context.completion_ids.extend(asks_tokens.then_some(response.tokens));
+            if asks_texts {
+                context.texts.push(Some(rule.for_rewards(&response)));
+            }
+            if asks_tokens {
+                context.completion_ids.push(response.tokens);
+            }
             (arguments, context)
         });
     }

@@ -218,10 +218,12 @@ impl<'a> Generator<'a> {
             }
         }
 
-        // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
+        // Record the responses before the collective that hands out the rollout. After it, another rank may begin to
+        // replace the stale weights that sampled them.
         if let Some(open) = self.open_batches(id, call, iteration) {
-            // Aborted collectives leave garbage on a GPU, also on peers that know of no abort yet, and the last save stores what is
-            // recorded. The vote fails if any rank has aborted its groups.
+            // On a GPU an aborted collective yields garbage, even on ranks that do not know of the abort yet. Such
+            // responses must not be recorded, because the last save would store them. This vote fails if any rank has
+            // aborted.
             if call.setup.device.is_cuda()
                 && vote::any(&*copies.model(id)?.groups.all, rlhf_base::progress::is_cancelled())?
             {
@@ -291,7 +293,9 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
     let mut previous = GenerationProgress::default();
     move |progress| {
         // A server is also polled while nothing advances.
-        if std::mem::replace(&mut previous, progress) != progress || rlhf_base::progress::is_cancelled() {
+        let has_advanced = previous != progress;
+        previous = progress;
+        if has_advanced || rlhf_base::progress::is_cancelled() {
             heartbeat();
         }
         if last_emitted.elapsed().as_millis() >= 250 {

@@ -1,4 +1,8 @@
 //! Transfer of sampled responses to their holders: within the call's mesh, and to other sections.
+//!
+//! The replica that samples a response need not keep it. In each section (a range of ranks that run the same calls) one
+//! rank, the *holder*, has the response's tokens. Every response has a *slot*, and `slot.holder(n)` says which of `n`
+//! ranks or replicas it belongs to.
 
 use std::rc::Rc;
 
@@ -22,7 +26,7 @@ const MEASURED_PROMPTS: usize = 16;
 /// The division of a `generate` call among its replicas.
 pub struct Assignment {
     pub shares: SamplingShares,
-    /// The slot of each response. It lies among those of the replica that samples it.
+    /// The slot of each response, chosen so that `slot.holder(replicas)` is the replica that samples it.
     pub slots: Vec<Slot>,
     /// The ranks of the call, and those that sample: with an engine, the first alone.
     mesh: Mesh,
@@ -89,6 +93,7 @@ impl Assignment {
         let senders = self.sampling.layout.dp * self.sampling.layout.tp;
         let mut held = vec![None; self.slots.len()];
         let mut contributed = vec![];
+        // Only `--only-rank` fills this list: the infos of its fake peers are made up from this replica's.
         let mut sampled_infos = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
         for (r, response, finished) in sampled {
             if let Some(info) = sampled_infos.get_mut(r) {
@@ -146,8 +151,8 @@ pub fn to_parcel(rollout: &Rollout, responses: &[usize]) -> Result<Parcel> {
     std::iter::once(Ok(ResponseInfo::pack(&rollout.infos).f_view(-1)?)).chain(contents).collect()
 }
 
-/// Binds the rollout of a `generate` node from the parcels of its senders. `sender` says which of them has a slot, if that is one
-/// of this rank's.
+/// Binds the rollout of a `generate` node from the parcels of its senders. `sender` maps the slot of a response to the
+/// index of its parcel, or to none if this rank does not hold it.
 pub fn from_parcels(
     setup: &Setup,
     node: &Node,

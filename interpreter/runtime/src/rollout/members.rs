@@ -38,10 +38,11 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
     let parents = graph.axis(tokens).parents.clone();
     shapes.insert_ragged(tokens, Ragged::of_responses(parents, responses.collect(), group_rank));
 
-    // For a rollout made by `split`: the first step of each step's response.
+    // In a rollout made by `split`, each response is one step of an original response. `first_steps[r]` is then the
+    // index of the first step of the original that step `r` belongs to.
     let first = graph.rollouts.iter().find(|r| r.rows == rows);
     let is_split = first.is_some_and(|first| first.tokens == tokens);
-    let steps = graph.steps(rows).filter(|_| is_split).and_then(|axis| shapes.ragged(axis));
+    let steps = if is_split { graph.steps(rows).and_then(|axis| shapes.ragged(axis)) } else { None };
     let first_steps = steps.iter().flat_map(|steps| steps.offsets.windows(2));
     let first_steps = Vec::from_iter(first_steps.flat_map(|bounds| vec![bounds[0]; bounds[1] - bounds[0]]));
 
@@ -149,6 +150,7 @@ impl TextRule {
             return part.into();
         }
 
+        // Remove from the part what `include_stop: false` removes from the end of `.text`.
         let stop = &response.text(&self.tokenizer)[text().len()..];
         part.strip_suffix(stop).or(part.strip_suffix(stop.trim())).unwrap_or(&part).into()
     }

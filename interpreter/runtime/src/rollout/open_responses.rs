@@ -12,7 +12,8 @@ use crate::model::RoutingRecords;
 use crate::save::{StoredResponses, token_words};
 use crate::value::{pack_json, unpack_json};
 
-/// The iteration and the repetition of `rounds:` in a batch's random key. A batch that begins early has its number and 0.
+/// Identifies a batch, and seeds its sampling: (iteration, round of `rounds:`). A batch that is read ahead has (its
+/// number in the run, 0) instead.
 pub type BatchKey = (usize, usize);
 
 pub type OpenBatches = BTreeMap<BatchKey, OpenBatch>;
@@ -111,7 +112,8 @@ impl OpenResponses {
         Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?, routing])
     }
 
-    /// The batches that later iterations use. They include the sampling rounds of the next one that have run, whose weights may be gone.
+    /// The batches that iterations after `iteration` will use. If the next iteration has already sampled, its tokens
+    /// are included, because the weights that sampled them may no longer exist.
     fn unused_after(&self, iteration: usize) -> impl Iterator<Item = (&BatchKey, &OpenBatch)> {
         let latest = self.0.range(..=iteration + 1).next_back().into_iter().flat_map(|(_, batches)| batches);
         latest.filter(move |(key, batch)| batch.used_in.unwrap_or(key.0) > iteration)
@@ -124,6 +126,7 @@ fn from_format_3(
     [lengths, tokens, logp, episodes]: &[Tensor; 4],
 ) -> Result<(Vec<IndexEntry<OpenResponse>>, Vec<i64>)> {
     let mut episodes = unpack_json(episodes)?.into_iter().map(|episode| (episode, Default::default()));
+    // Format 3 stores twice the length of a response, plus 1 if it is finished.
     let entry = |(index, length): (usize, i64)| {
         let response = OpenResponse {
             finished: length % 2 == 1,

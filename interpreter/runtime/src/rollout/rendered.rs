@@ -84,16 +84,20 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// Response `r` in the reward model's tokens.
+    /// Response `r` in the reward model's tokens. The cases are, in order: the continuation of a plain text; a reward
+    /// model without a chat template; a single turn or an episode; and messages given to `answer`.
     fn render(&mut self, rollout: &Rollout, r: usize) -> Result<Response> {
         let response = rollout.held(r)?;
         let prompt = if self.has_own_prompt { rollout.chats[r].clone() } else { rollout.chat(r) };
-        // The limit of the axis bounds the memory of a pass, so a truncated answer is read from its tokens.
+        // `written` is an `answer` before truncation. Using all of it could exceed the planned memory, so a truncated
+        // single message is decoded from its tokens instead. Several messages are truncated below, after rendering.
         let written =
             response.written.as_ref().filter(|written| rollout.infos[r].finished || written.messages.len() > 1);
 
         let messages = written.filter(|written| written.plain_text().is_none());
-        if let Some(prompt_text) = prompt.continued_text().filter(|_| response.episode.is_none() && messages.is_none())
+        if let Some(prompt_text) = prompt.continued_text()
+            && response.episode.is_none()
+            && messages.is_none()
         {
             let ids = self.encode_text(&prompt_text, &self.continuation(response, written))?;
             return Ok(self.divide(&prompt, ids));
@@ -117,7 +121,9 @@ impl<'a> Renderer<'a> {
         let prompt = if prompt.variables().count() > 0 { prompt } else { messages.with(prompt.messages) };
         let mut ids = self.reader.encode_chat(&prompt.followed_by(&messages.messages), Turn::Closed)?;
         if !rollout.infos[r].finished {
-            ids.truncate(self.shared_tokens(&prompt).len() + 1 + response.tokens.len());
+            // The shared tokens lack the last token of the prompt.
+            let prompt_tokens = self.shared_tokens(&prompt).len() + 1;
+            ids.truncate(prompt_tokens + response.tokens.len());
             ids.truncate(without_last_image(&ids));
         }
         Ok(self.divide(&prompt, ids))
@@ -155,6 +161,7 @@ impl<'a> Renderer<'a> {
 
     /// [`Renderer::text`] with the space that some tokenizers drop when they decode a first token.
     fn continuation(&self, response: &Response, written: Option<&Conversation>) -> String {
+        // Decode the token twice in a row: a space that was dropped at the start then shows between the two.
         let drops_space = |&first: &u32| {
             let alone = self.writer.decode(&[first]);
             self.writer.decode(&[first, first]) == format!("{alone} {alone}")
@@ -201,6 +208,7 @@ impl<'a> Renderer<'a> {
     /// Splits a sequence into a prompt, which a pass computes once per group, and the rest. The score does not depend
     /// on the split point.
     fn divide(&mut self, prompt: &Conversation, mut ids: Vec<u32>) -> Response {
+        // transformers scores the last token that is not padding.
         while ids.len() > 1 && ids.last() == self.rule.padding.as_ref() {
             ids.pop();
         }
@@ -241,7 +249,8 @@ fn episode_chat(prompt: &Conversation, episode: &Episode) -> Conversation {
     }
 }
 
-/// A prompt followed by `turns`, of which the first completes an answer that the prompt has begun.
+/// A prompt followed by `turns`. If the prompt ends with an unfinished assistant message, that text is merged into the
+/// first turn.
 fn answered(prompt: &Conversation, turns: &[Message]) -> Conversation {
     let mut messages = prompt.messages.to_vec();
     let mut turns = turns.to_vec();

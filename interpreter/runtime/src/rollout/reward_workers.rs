@@ -128,8 +128,8 @@ impl StartedReward {
 }
 
 impl Callers {
-    fn new(mesh: Range<usize>, most: usize) -> Callers {
-        Callers { count: most.min(mesh.len()), mesh }
+    fn new(mesh: Range<usize>, max_callers: usize) -> Callers {
+        Callers { count: max_callers.min(mesh.len()), mesh }
     }
 
     /// The rank that checks the results of all calls.

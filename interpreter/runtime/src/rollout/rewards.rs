@@ -1,4 +1,8 @@
 //! Calls of external rewards: the responses that they score, the ranks that make them, and the context that the run passes them.
+//!
+//! In this file a *node* is one use of a reward in the program, and a *call* computes one element of its result,
+//! usually the score of one response. The *callers* are the ranks whose workers make the calls. The first caller
+//! gathers and checks all answers, and broadcasts the scores.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -51,19 +55,7 @@ impl<'a> Rewards<'a> {
     /// took their place. Collective over `ranks`, the sections of its callers, which all get the scores.
     pub fn score(&self, id: NodeId, ranks: &dyn Group, frame: &mut Frame) -> Result<()> {
         if !frame.early_rewards.contains_key(&id) {
-            let ready = self.ready_calls(id, frame)?;
-            let results = std::thread::scope(|scope| {
-                let run = |calls: LocalCalls| match calls.workers {
-                    Some(workers) => workers.call((&calls.indices, &calls.arguments), &calls.context, calls.stream),
-                    None => Ok(Answers::default()),
-                };
-                let threads =
-                    Vec::from_iter(ready.into_iter().map(|calls| (calls.node, scope.spawn(move || run(calls)))));
-                Vec::from_iter(threads.into_iter().map(|(node, thread)| (node, thread.join())))
-            });
-            for (node, result) in results {
-                frame.early_rewards.insert(node, result.map_err(|panic| unwound(&*panic))?);
-            }
+            self.call_concurrently(id, frame)?;
         }
 
         // One rank gathers and checks all answers, then broadcasts the scores.
@@ -95,9 +87,27 @@ impl<'a> Rewards<'a> {
         Ok(())
     }
 
-    /// Whether a reward's function names the form of the response that it takes.
+    /// Whether a reward's function has a parameter `final_response` or `full_response`.
     pub fn asks_texts(&self, reward: RewardId) -> bool {
         self.rewards[reward.0 as usize].asks_texts
+    }
+
+    /// Makes this rank's calls of node `id` and of the ready reward nodes after it, in one thread per node. The answers
+    /// wait in `frame.early_rewards` until their node runs.
+    fn call_concurrently(&self, id: NodeId, frame: &mut Frame) -> Result<()> {
+        let ready = self.ready_calls(id, frame)?;
+        let results = std::thread::scope(|scope| {
+            let run = |calls: LocalCalls| match calls.workers {
+                Some(workers) => workers.call((&calls.indices, &calls.arguments), &calls.context, calls.stream),
+                None => Ok(Answers::default()),
+            };
+            let threads = Vec::from_iter(ready.into_iter().map(|calls| (calls.node, scope.spawn(move || run(calls)))));
+            Vec::from_iter(threads.into_iter().map(|(node, thread)| (node, thread.join())))
+        });
+        for (node, result) in results {
+            frame.early_rewards.insert(node, result.map_err(|panic| unwound(&*panic))?);
+        }
+        Ok(())
     }
 
     /// The elements of a reward's result for which it is called, ascending. Collective over the section.
@@ -196,6 +206,8 @@ impl<'a> Rewards<'a> {
             None => vec![callers.first(); numel(axes, shapes)?],
         };
         let called = self.called(id, frame)?;
+        // For each call of this rank: its position among the calls that are made, and its element of the result. The
+        // two differ if the node has a condition.
         let (positions, indices): (Vec<usize>, Vec<usize>) =
             called.iter().enumerate().filter(|(_, call)| caller_of[**call] == rank).unzip();
 
@@ -304,7 +316,10 @@ impl<'a> Rewards<'a> {
             && args.first().is_some_and(|text| matches!(graph.expr(*text).op, Op::OnText(_) | Op::Select));
         let rule = started.asks_texts.then(|| TextRule::of(self.setup, sampled.id));
         let is_asked = started.asks_tokens || started.asks_prompts || rule.is_some();
-        let Some(section) = frame.env.shapes.group().filter(|_| is_asked) else {
+        if !is_asked {
+            return Ok(());
+        }
+        let Some(section) = frame.env.shapes.group() else {
             return Ok(());
         };
 
@@ -330,7 +345,9 @@ impl<'a> Rewards<'a> {
         let mut received = Routes::new(section, moves).items(of_call)?;
         received.sort_by_key(|(call, _)| *call);
         for (_, (tokens, prompt, texts)) in received {
-            context.texts.extend(started.asks_texts.then_some(texts));
+            if started.asks_texts {
+                context.texts.push(texts);
+            }
             context.completion_ids.extend(tokens);
             context.prompts.extend(prompt);
         }
@@ -444,8 +461,9 @@ pub(super) fn name(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     let reward_of = |id: NodeId| external(&graph.dag.node(id).kind);
     let calls = graph.order(node.scope).into_iter().filter(|other| reward_of(*other) == reward_of(id));
-    match reward_of(id).filter(|_| calls.count() == 1) {
-        Some(reward) => graph.rewards[reward.0 as usize].name.clone(),
-        None => node.name.clone(),
+    let is_only_use = calls.count() == 1;
+    match reward_of(id) {
+        Some(reward) if is_only_use => graph.rewards[reward.0 as usize].name.clone(),
+        _ => node.name.clone(),
     }
 }

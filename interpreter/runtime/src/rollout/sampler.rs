@@ -60,7 +60,9 @@ impl<'a> LocalSampler<'a> {
     pub fn new(setup: &Setup, id: NodeId, model: ModelId, copies: &'a mut WeightCopies) -> Result<Self> {
         copies.free_gradients();
         let model = copies.sampler(id, model)?;
-        if let Some(reason) = generate::slow_path(model).filter(|_| model.groups.all.group_rank() == 0) {
+        if let Some(reason) = generate::slow_path(model)
+            && model.groups.all.group_rank() == 0
+        {
             setup.warn_once_on_rank(reason.into(), Fault::new(reason));
         }
         Ok(LocalSampler { model, max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS) })
@@ -98,6 +100,7 @@ impl Sampler for LocalSampler<'_> {
 /// Counts sampled responses for the timeline. Episodes are not counted: their time depends on the environment.
 fn count_load(request: &GenerationRequest, generated: &Generated) {
     let mut prompts = Vec::from_iter(request.prompts.iter().map(|prompt| prompt.len() as u32));
+    // Tokens that responses already had count as prompt: each prompt gains the mean of its group.
     for (response, slice) in request.slices.iter().enumerate() {
         prompts[response / request.group] += (slice.prefix.len() / request.group) as u32;
     }

@@ -4,6 +4,9 @@
 //!
 //! Without partial rollouts a round has one batch of one slice. A response stays with the replica that began it. A round samples only
 //! what its slices lack, so a resumed run may repeat a round whose responses were stored.
+//!
+//! For example, with two slices a round samples the second slice of batch 0, which the step then uses, and the first
+//! slice of batch 1. *Given* tokens are those from `prefix:`.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -111,13 +114,14 @@ impl<'a> SamplingRound<'a> {
             for (local_index, index) in batch.assignment.responses(rank).enumerate() {
                 let part = local_index / batch.assignment.shares.size;
                 let mut fresh = beginnings.response(index, &prompt_tokens[part])?;
+                // A checksum of the prompt and the prefix tells whether a stored response had the same beginning.
                 let is_plain = fresh.tokens.is_empty() && !fresh.has_ended;
                 fresh.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&fresh.tokens) });
 
                 let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
                 // A resumed run may have other prompts, if its data or its rewards have changed.
                 let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == fresh.prompt);
-                let unscored = begun.map_or(fresh.given, |_| 0);
+                let unscored = if begun.is_some() { 0 } else { fresh.given };
                 let state = begun.cloned().unwrap_or_else(|| Rc::new(fresh));
 
                 let turns = state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
@@ -164,6 +168,8 @@ impl<'a> SamplingRound<'a> {
     pub fn episodes<'s>(&'s self, with: &'s With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
         let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
         let starts = starts.collect::<Result<Vec<_>>>()?;
+        // The episodes of the oldest batch are due. But if this replica has sampled everything, and only repeats the
+        // pass because another replica needs it, their failures were counted already.
         let is_counted = self.responses.iter().all(|response| response.is_sampled);
 
         Ok(EpisodeConfig {
@@ -280,6 +286,7 @@ impl<'a> SamplingRound<'a> {
                     && let Some((episode @ Episode { end: EpisodeEnd::Unasked, .. }, _)) =
                         &mut Rc::make_mut(&mut response.state).episode
                 {
+                    // A running mean, which is exact if all rewards are equal, and 0 if there are none.
                     episode.reward = (1..)
                         .zip(&rewards)
                         .fold(0.0, |mean, (count, reward)| mean + (reward - mean) / f64::from(count));
@@ -288,8 +295,9 @@ impl<'a> SamplingRound<'a> {
         }
     }
 
-    /// Replaces the log-probabilities of this round's tokens by those of a forward pass with `model`, the weights that sampled them,
-    /// in the responses that are `inexact`, and scores new prefixes. Collective over the call's mesh.
+    /// Computes log-probabilities by a forward pass with `model`, the weights that sampled. Two kinds of tokens need
+    /// that: the given tokens of new responses, and this round's tokens in responses that are `inexact`. `inexact`
+    /// takes an index into `self.responses`. Collective over the call's mesh.
     pub fn rescore(&mut self, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
         let setup = self.call.setup;
         let mesh = &*model.groups.all;
@@ -405,7 +413,11 @@ fn model_of(call: RolloutCall, role: &str) -> Option<ModelId> {
     }
 }
 
-/// The age of each token of a response in the frame that uses it.
+/// The age of each token of a response: the iterations of training between the weights that sampled it and those at the
+/// start of the frame's iteration.
+///
+/// Ages are not recorded while sampling. A token's position and turn determine its slice, and the queue says in which
+/// iteration that slice was sampled.
 pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
     let stale = call.staleness();
     let turns = call.max_turns();
@@ -421,7 +433,9 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
         let slice = if position < response.given { 0 } else { slice };
         let sampled_in = queued.map_or(frame.iteration, |(batch, _)| batch.reached[stale.lookahead() - slice]);
         let sampled_in = sampled_in.max(episode.and_then(|episode| episode.restarted_in).unwrap_or(0));
-        (frame.iteration.saturating_sub(1) - sampled_in.saturating_sub(1 + stale.lag())) as u32
+        let current_version = frame.iteration.saturating_sub(1);
+        let sampling_version = sampled_in.saturating_sub(1 + stale.lag());
+        (current_version - sampling_version) as u32
     };
     (0..response.tokens.len()).map(age).collect()
 }

@@ -36,6 +36,10 @@ impl Setup<'_> {
     }
 
     /// R421 if LoRA cannot teach a model the token that ends its responses.
+    ///
+    /// A token counts as untrained if its row of the LM head is almost equal to the rows of other tokens. While the
+    /// head is frozen, no hidden state can favour it over those. `plain_calls` are the calls whose prompts use no chat
+    /// template.
     pub(super) fn untrained_end(
         &self,
         id: ModelId,
@@ -46,9 +50,12 @@ impl Setup<'_> {
         let shape = self.model_shape(id);
         let has_frozen_head =
             |lora: &&Lora| shape.head == HeadKind::Language && !Targets(&lora.targets).adapts(Table::Head, &shape);
-        let Some(lora) = declared.lora.as_ref().filter(has_frozen_head).filter(|_| self.graph.changes(id)) else {
+        let Some(lora) = declared.lora.as_ref().filter(has_frozen_head) else {
             return Ok(None);
         };
+        if !self.graph.changes(id) {
+            return Ok(None);
+        }
 
         let tokenizer = self.tokenizer(id);
         let ends = self.end_tokens(id, plain_calls);

@@ -58,7 +58,8 @@ impl Setup<'_> {
 
     /// The rule of a call whose model tokenizes the conversation itself.
     pub fn rendering_rule(&self, forward: &Forward) -> Option<ScoreRule> {
-        self.score_rule(forward.model).filter(|_| reads_text(self.graph, forward))
+        let rule = self.score_rule(forward.model)?;
+        reads_text(self.graph, forward).then_some(rule)
     }
 
     /// Warns of reward models that may have been trained at either position.
@@ -91,6 +92,10 @@ pub(super) fn by_model(job: &Job, configs: &[Config]) -> Result<Vec<Option<Score
     (0..).map(ModelId).zip(configs).map(of_model).collect()
 }
 
+/// Finds the rule of a model from the files of its checkpoint or adapter.
+///
+/// A position that is recorded under [`KEY`] decides. Without one, the model was saved either by rlhf 0.3 or earlier,
+/// or by another library. Details of the JSON files tell the two apart.
 fn read_rule(job: &Job, model: ModelId, config: &Config) -> Result<ScoreRule> {
     if job.graph.model(model).init == Init::Random {
         return Ok(ScoreRule::default());
@@ -100,7 +105,8 @@ fn read_rule(job: &Job, model: ModelId, config: &Config) -> Result<ScoreRule> {
         let (settings, _) = read_json(&dir.join(files::ADAPTER_CONFIG));
         if settings["task_type"] == "SEQ_CLS" {
             // PEFT writes all fields of its configuration, and rlhf only those that it needs.
-            let unrecorded = settings.get("revision").map_or(EARLIER_RELEASE, |_| ScoreRule::default());
+            let is_from_peft = settings.get("revision").is_some();
+            let unrecorded = if is_from_peft { ScoreRule::default() } else { EARLIER_RELEASE };
             let (entries, _) = read_json(&dir.join(ScorePosition::ADAPTER_FILE));
             return Ok(recorded_rule(&entries)?.unwrap_or(unrecorded));
         }
@@ -118,8 +124,10 @@ fn read_rule(job: &Job, model: ModelId, config: &Config) -> Result<ScoreRule> {
         return Ok(EARLIER_RELEASE);
     }
 
-    // A trained model is saved with a padding token that ends no text.
-    let padding = entries["pad_token_id"].as_u64().filter(|_| !job.graph.changes(model));
+    // transformers skips padding tokens at the end of the input, so a model that is only read skips them too. A model
+    // that this run trains skips nothing: it is saved with a padding token that differs from its end tokens, so
+    // transformers will read it at the last token as well.
+    let padding = if job.graph.changes(model) { None } else { entries["pad_token_id"].as_u64() };
     Ok(ScoreRule { padding: padding.and_then(|id| id.try_into().ok()), ..ScoreRule::default() })
 }
 

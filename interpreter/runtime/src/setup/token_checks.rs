@@ -12,22 +12,22 @@ impl Setup<'_> {
     /// M120 unless the tokens of a rollout mean the same to a model. Each pair is compared once, which takes a tenth of a second.
     pub fn check_vocabulary(&self, model: ModelId, rollout: RolloutId) -> Result<()> {
         let graph = self.graph;
-        let Some(&(NodeKind::Generate { model: maker, .. } | NodeKind::Answer { model: maker, .. })) =
+        let Some(&(NodeKind::Generate { model: source, .. } | NodeKind::Answer { model: source, .. })) =
             graph.maker(rollout)
         else {
             return Ok(());
         };
 
         let reader = self.tokenizer(model);
-        let writer = self.tokenizer(maker);
+        let writer = self.tokenizer(source);
         let compare = || Arc::ptr_eq(reader, writer) || reader.reads_tokens_of(writer);
-        if *self.shared_vocabularies.borrow_mut().entry((model, maker)).or_insert_with(compare) {
+        if *self.shared_vocabularies.borrow_mut().entry((model, source)).or_insert_with(compare) {
             return Ok(());
         }
 
-        let [name, maker] = [model, maker].map(|id| &graph.model(id).name);
+        let [name, source] = [model, source].map(|id| &graph.model(id).name);
         let rollout = &graph.rollout(rollout).name;
-        let message = format!("`{name}` uses a different tokenizer from `{maker}`, whose tokens `{rollout}` holds");
+        let message = format!("`{name}` uses a different tokenizer from `{source}`, whose tokens `{rollout}` holds");
         Err(Fault::code(Code::TokenizerMismatch, message)
             .help("use checkpoints that share a tokenizer for both models"))
     }

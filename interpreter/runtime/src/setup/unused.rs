@@ -1,4 +1,7 @@
 //! R420: one line per checkpoint that names what the run does not use of it, and what it does not find there.
+//!
+//! The line consists of *clauses*, such as "unused tensors `a`, `b`, `c` and 5 more". It is a warning if any clause is
+//! unexpected, and a note otherwise.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -90,7 +93,9 @@ impl Setup<'_> {
         if let Some(serde_json::Value::Object(decoder)) = settings.remove("text_config") {
             settings.extend(decoder);
         }
-        if let Some(adapter) = adapter(self.job, id).filter(|_| self.graph.model(id).lora.is_some()) {
+        if let Some(adapter) = adapter(self.job, id)
+            && self.graph.model(id).lora.is_some()
+        {
             settings.extend(json_object(&adapter.join(files::ADAPTER_CONFIG))?);
         }
 
@@ -105,7 +110,9 @@ impl Setup<'_> {
 
         let mut tensors = leftovers.value_head;
         let mut processor = vec![];
-        if let Some(tower) = self.config(id).tower.as_ref().ok().filter(|_| self.reads_images(id)) {
+        if let Ok(tower) = &self.config(id).tower
+            && self.reads_images(id)
+        {
             tensors.extend(leftovers.tower);
             processor = Processor::load_with_unread(&[text_folder, dir], tower).map_or(vec![], |(_, unread)| unread);
         }

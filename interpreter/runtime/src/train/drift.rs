@@ -63,7 +63,8 @@ impl Drift {
         self.mean <= MEAN_LIMIT * (1.0 + margin) && self.outside <= OUTSIDE_LIMIT + margin * OUTSIDE_LIMIT.sqrt()
     }
 
-    /// Adds this iteration to `total`. Returns the first of the two that exceeds the limits, if any.
+    /// Adds this iteration's drift to `total`. Returns this drift if it exceeds the limits, or else the total if that
+    /// does.
     fn excess(self, total: &mut Drift) -> Option<Drift> {
         *total = total.joined(self);
         [self, *total].into_iter().find(|drift| !drift.is_tolerable())

@@ -1,4 +1,7 @@
-//! The evidence of one update, for `--inspect` and for failures: it hands the outputs of the training pass to [`inspect`].
+//! Hands the outputs of one training pass to [`inspect`], which checks assertions, explains NaNs and records batches.
+//!
+//! After the pass, per-token outputs are on the replicas that computed them. The other values of the step are on the
+//! ranks that hold the responses, so the outputs are moved to those *holders* before a batch is recorded or explained.
 
 use rlhf_graph::{Forward, Train, ValueId};
 use tch::Tensor;
@@ -67,6 +70,8 @@ impl Evidence<'_> {
 
                 if let Some(distributions) = self.env.distributions.get(id) {
                     let states = self.move_to_holders(&distributions.states, (forward, rollout), groups)?;
+                    // A token's address is its row of `states`, counted from 1. Tokens that were not computed keep the
+                    // address 0.
                     let addresses = addresses(numbers.numel()) * numbers.f_gt(0.0)?;
                     env.insert_distributions(graph, *id, distributions.with_states(states), &addresses);
                 } else {

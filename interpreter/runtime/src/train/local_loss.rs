@@ -3,6 +3,9 @@
 //! The loss's terms are evaluated on a *window*: the rows that the micro-batch touches. If the terms read single
 //! responses, the window is narrowed further to the micro-batch's members of each group. Within a window, responses of
 //! other micro-batches have zero outputs, and responses of other replicas have no tokens.
+//!
+//! A *slice* is the part of a micro-batch's outputs that belongs to one forward call. A *member* is the index of a
+//! response within its row.
 
 use std::collections::HashMap;
 
@@ -22,7 +25,7 @@ pub struct LocalLoss<'a> {
     train: &'a Train,
     rollouts: &'a [Rollout],
     coupling: Coupling,
-    whole: WeightedTerms,
+    minibatch_terms: WeightedTerms,
     /// By forward call: the minibatch row that each row of its rollout belongs to.
     origins: Vec<Vec<usize>>,
     /// The latest window, cached because consecutive micro-batches of a long group have the same rows.
@@ -37,7 +40,7 @@ struct RowWindow {
     rows: Vec<usize>,
     terms: WeightedTerms,
     /// The positions that are left along `axis` and along every selection of it.
-    left: HashMap<AxisId, Vec<usize>>,
+    kept_positions: HashMap<AxisId, Vec<usize>>,
 }
 
 impl<'a> LocalLoss<'a> {
@@ -50,7 +53,7 @@ impl<'a> LocalLoss<'a> {
             train,
             rollouts,
             coupling: Coupling::of(graph, train),
-            whole: WeightedTerms::new(graph, train, env)?,
+            minibatch_terms: WeightedTerms::new(graph, train, env)?,
             origins: origins.collect::<Result<_>>()?,
             latest: None,
             evaluated: 0,
@@ -59,7 +62,9 @@ impl<'a> LocalLoss<'a> {
 
     /// The loss's gradient with respect to the outputs of one micro-batch.
     pub fn gradients(&mut self, slices: &[OutputSlice]) -> Result<OutputGradients> {
-        // A term of single responses reads one forward call; a term of rows reads all, which then have the same rows.
+        // If each term of the loss reads a single response, it reads only one forward call, so each slice gets a
+        // separate window. A term over a whole row may read all calls, so their slices, which have the same rows, share
+        // one window.
         let slices_per_window = match self.coupling {
             Coupling::Response => 1,
             _ => slices.len().max(1),
@@ -128,22 +133,24 @@ impl<'a> LocalLoss<'a> {
         match self.latest.take() {
             Some(latest) if latest.axis == axis && latest.rows == rows => Ok(latest),
             _ => Ok(RowWindow {
-                terms: self.whole.restrict(axis, &rows)?,
-                left: self.whole.shapes.within(axis, &rows),
+                terms: self.minibatch_terms.restrict(axis, &rows)?,
+                kept_positions: self.minibatch_terms.shapes.within(axis, &rows),
                 axis,
                 rows,
             }),
         }
     }
 
-    /// Restricts `terms` to the positions that a slice has along the axes within a row. Returns the responses that are left of each row.
+    /// Restricts `terms`, along each axis after the row axis, to the positions that occur in a slice. Returns the
+    /// members that remain in every row. For example, with groups of 8, a slice of responses 10 and 11 leaves members 2
+    /// and 3.
     fn narrow(&self, slice: &OutputSlice, terms: &mut WeightedTerms) -> Result<Vec<usize>> {
         let rollout = self.rollout(slice);
         let responses = slice.responses;
         let mut members = vec![0];
         let mut stride = self.per_row(slice);
         for axis in rollout.axes().into_iter().skip(1) {
-            let length = self.whole.shapes.length(axis)?;
+            let length = self.minibatch_terms.shapes.length(axis)?;
             stride /= length;
             let kept = distinct(responses.iter().map(|r| r / stride % length));
             if kept.len() < length {
@@ -158,7 +165,7 @@ impl<'a> LocalLoss<'a> {
     fn subset(&self, slice: &OutputSlice, window: &RowWindow, members: Option<&[usize]>) -> Result<ResponseIndex> {
         let per_row = self.per_row(slice);
         let members = members.map_or_else(|| (0..per_row).collect(), <[usize]>::to_vec);
-        let rows = window.left.get(&self.rollout(slice).rows).into_iter().flatten();
+        let rows = window.kept_positions.get(&self.rollout(slice).rows).into_iter().flatten();
         let in_window: Vec<usize> =
             rows.flat_map(|row| members.iter().map(move |member| row * per_row + member)).collect();
 

@@ -102,15 +102,18 @@ impl Loss<'_> {
             rows(pass) == rows(0) && count.is_ok_and(|count| prompts == [count; 2])
         };
 
+        // All ranks must evaluate these two kinds of loss together.
+        if self.reads_vocabulary() {
+            return false;
+        }
+        let is_sharded = self.env.shapes.ranks().is_some();
+        if is_sharded && Terms::of(self.graph, self.train).reads_other_tokens(self.graph, self.train) {
+            return false;
+        }
+
         match (Coupling::of(self.graph, self.train), passes) {
-            // All ranks evaluate such a loss together.
-            _ if self.reads_vocabulary() => false,
-            _ if self.env.shapes.ranks().is_some()
-                && Terms::of(self.graph, self.train).reads_other_tokens(self.graph, self.train) =>
-            {
-                false
-            }
             (Coupling::Response, _) => true,
+            // A term reads a whole row, so all responses of that row must be in one micro-batch.
             (Coupling::Row, [only]) => only.split.has_whole_groups && (0..self.needed.len()).all(has_prompt_per_row),
             _ => false,
         }
@@ -156,6 +159,7 @@ impl Loss<'_> {
                     grad: Some(grad.shallow_clone()),
                     ..Distributions::new(states.shallow_clone(), head, &model.config, forward)
                 };
+                // A token's address is its row of `states`, counted from 1, or 0 if the token was not computed.
                 let addresses = addresses(computed.is_computed.numel()) * &computed.is_computed;
                 self.env.insert_distributions(graph, value, distributions, &addresses);
                 d_states.push((*index, ForwardOutput::Distribution, grad));

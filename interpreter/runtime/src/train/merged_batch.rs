@@ -2,6 +2,8 @@
 //!
 //! Calls over the same prompts that request the same outputs at one temperature are merged: `win` and `lose` of a pair are branches
 //! of one prefix tree, as the responses of a group are.
+//!
+//! A *share* is the part of a batch that one data-parallel replica computes.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -69,7 +71,8 @@ pub fn partition(
     let all_responses = || batches.iter().flat_map(|batch| &batch.responses);
     let assigned = batches.iter().flat_map(|batch| partition::partition(batch, shares, unit));
     let assigned = HashMap::from_iter(all_responses().map(|response| response.id).zip(assigned));
-    if assigned.len() == all_responses().count() {
+    let has_unique_ids = assigned.len() == all_responses().count();
+    if has_unique_ids {
         return Ok(assigned);
     }
 

@@ -148,6 +148,8 @@ impl<'a> MergedForward<'a> {
         let stages = model.groups.stages.members().len();
         let order = micro_batches::one_forward_one_backward(stage, stages, batches.len());
 
+        // If `forward_single` has run, the only micro-batch begins with its saved activations. Otherwise all entries
+        // are `None`.
         let mut in_flight: Vec<Option<SavedPass>> = batches.iter().map(|_| self.saved.take()).collect();
         let mut router_stats = RouterStats::default();
         for action in order {
@@ -159,11 +161,14 @@ impl<'a> MergedForward<'a> {
                 continue;
             }
 
-            if let Some(stats) = saved.router_stats().filter(|_| !batch.is_filler()) {
+            if let Some(stats) = saved.router_stats()
+                && !batch.is_filler()
+            {
                 router_stats.merge(stats);
             }
             let (saved, by_call) = match &mut *source {
-                // A filler has no part in the program's loss, nor in the balance loss.
+                // A filler is a dummy micro-batch that keeps the collectives of replicas in step. It adds nothing to
+                // the program's loss or to the balance loss.
                 _ if batch.is_filler() => (saved.part_of(Some(&RouterStats::default())), vec![]),
                 GradSource::Known(known) => (saved.part_of(total_stats), gradient_slices(known, batch)?),
                 GradSource::Own(differentiate) => {
@@ -181,7 +186,8 @@ impl<'a> MergedForward<'a> {
                     Some(gradient.shallow_clone())
                 })
             };
-            if later_passes == 0 && i + 1 == batches.len() { model.last_backward(backward) } else { backward(model) }
+            let is_last_of_update = later_passes == 0 && i + 1 == batches.len();
+            if is_last_of_update { model.last_backward(backward) } else { backward(model) }
         }
         Ok(router_stats)
     }

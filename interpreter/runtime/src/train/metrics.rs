@@ -13,7 +13,7 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
         let finite: Vec<f64> = updates.iter().map(of).filter(|x| x.is_finite()).collect();
         finite.iter().sum::<f64>() / finite.len() as f64
     };
-    let own = (0..train.metrics.len()).map(|i| mean(&|u| u.metrics[i]));
+    let declared = (0..train.metrics.len()).map(|i| mean(&|u| u.metrics[i]));
     let drift = updates.first().and_then(|first| first.drift);
     let built_in = [
         mean(&|u| u.loss),
@@ -24,15 +24,15 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
         skipped.map_or(f64::NAN, |count| count as f64),
         drift.map_or(f64::NAN, |drift| drift.mean),
     ];
-    own.chain(built_in).collect()
+    declared.chain(built_in).collect()
 }
 
 /// Logs the list in a frame. An MoE metric or a count of skipped updates without a value is left out.
 pub fn record(graph: &Graph, train: &Train, numbers: &[f64], frame: &mut Frame) {
     let finite = numbers.iter().map(|x| x.is_finite().then_some(*x));
     let mut named = names(graph, train).into_iter().zip(finite);
-    let own = named.by_ref().take(train.metrics.len());
-    frame.metrics.extend(own);
+    let declared = named.by_ref().take(train.metrics.len());
+    frame.metrics.extend(declared);
     let is_shown = |(name, value): &(String, Option<f64>)| {
         value.is_some() || ![".balance", ".routing_drift", ".skipped"].iter().any(|end| name.ends_with(end))
     };
@@ -42,8 +42,8 @@ pub fn record(graph: &Graph, train: &Train, numbers: &[f64], frame: &mut Frame) 
 /// The list that [`record`] has logged.
 pub fn recorded(graph: &Graph, train: &Train, frame: &Frame) -> Vec<f64> {
     let number = |name: String| {
-        let found = frame.metrics.get(&name).or(frame.late_metrics.get(&name));
-        found.copied().flatten().unwrap_or(f64::NAN)
+        let logged = frame.metrics.get(&name).or(frame.late_metrics.get(&name));
+        logged.copied().flatten().unwrap_or(f64::NAN)
     };
     names(graph, train).into_iter().map(number).collect()
 }
@@ -52,10 +52,10 @@ pub fn recorded(graph: &Graph, train: &Train, frame: &Frame) -> Vec<f64> {
 fn names(graph: &Graph, train: &Train) -> Vec<String> {
     let model = &graph.model(train.model).name;
     let drift = OwnSamples::of(graph, train).map(|_| "drift");
-    let late = ["loss", "grad_norm", "lr", "balance", "routing_drift", "skipped"]
+    let built_in = ["loss", "grad_norm", "lr", "balance", "routing_drift", "skipped"]
         .into_iter()
         .chain(drift)
         .map(|what| format!("{model}.{what}"));
-    let own = train.metrics.iter().map(|m| m.name.clone());
-    own.chain(late).collect()
+    let declared = train.metrics.iter().map(|m| m.name.clone());
+    declared.chain(built_in).collect()
 }

@@ -56,7 +56,7 @@ pub struct ReplicaBatch {
     /// The replica's micro-batches, then fillers.
     pub micro_batches: Vec<MicroBatch>,
     /// The largest number of micro-batches on any replica.
-    most: usize,
+    max_micro_batches: usize,
     /// Whether a prompt and all its responses are in one micro-batch, on every replica.
     pub has_whole_groups: bool,
 }
@@ -105,12 +105,16 @@ impl ReplicaBatch {
         }
 
         micro_batches.iter().try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
-        Ok(ReplicaBatch { micro_batches, most: schedule.most, has_whole_groups: schedule.has_whole_groups })
+        Ok(ReplicaBatch {
+            micro_batches,
+            max_micro_batches: schedule.most,
+            has_whole_groups: schedule.has_whole_groups,
+        })
     }
 
     /// Whether no replica has more than one micro-batch.
     pub fn is_single(&self) -> bool {
-        self.most <= 1
+        self.max_micro_batches <= 1
     }
 }
 
@@ -138,6 +142,7 @@ impl MicroBatch {
             for (position, response) in (prompt * group..).zip(*part) {
                 let response = batch.responses[*response];
                 let held = rollouts[response.call].held(response.index)?;
+                // This adds the prompt at its first response, and does nothing at the others.
                 rows.prompts.resize(prompt + 1, held.prompt.clone());
                 rows.responses[position] = held.tokens.clone();
                 rows.env_tokens[position] = held.env_tokens.clone();
@@ -184,7 +189,7 @@ impl MicroBatch {
         let rows = &self.rows;
         let tokens = rows.total();
         let fits = match budget.prompts {
-            Some(most) => rows.prompts.len() <= most,
+            Some(max_prompts) => rows.prompts.len() <= max_prompts,
             None => {
                 let is_one_group = budget.whole_groups && rows.prompts.len() == 1;
                 tokens <= budget.tokens.max(rows.prompt(0)) || rows.responses.len() == 1 || is_one_group

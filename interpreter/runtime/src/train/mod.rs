@@ -192,7 +192,8 @@ impl<'a> Trainer<'a> {
         }
 
         if rate > 0.0 {
-            let update = || tch::no_grad(|| copies.update_ema(id, rate)).map(|()| ((), true));
+            let has_changed = true;
+            let update = || tch::no_grad(|| copies.update_ema(id, rate)).map(|()| ((), has_changed));
             self.changes.make(self.stop, (model, frame.iteration), update)?;
         }
         Ok(())
@@ -215,7 +216,10 @@ impl<'a> Trainer<'a> {
             norm.is_some_and(|norm| *norm > ZERO_GRAD)
         });
         self.zero_grad_streak = if has_gradient { 0 } else { self.zero_grad_streak + 1 };
-        let (Some((node, _)), ZERO_GRAD_STREAK) = (trains.first(), self.zero_grad_streak) else {
+        if self.zero_grad_streak != ZERO_GRAD_STREAK {
+            return;
+        }
+        let Some((node, _)) = trains.first() else {
             return;
         };
 
@@ -270,7 +274,11 @@ impl<'a> Trainer<'a> {
         (self.setup.job.skip_non_finite > 0).then_some(count)
     }
 
-    /// Checks an update whose gradient is accumulated, and takes its optimizer step. Returns none if it is skipped.
+    /// Checks the assertions of an update whose gradient is accumulated, records its batch if `--inspect` asks for it,
+    /// and takes the optimizer step.
+    ///
+    /// If the loss or the gradient is not finite, the cause is explained. The update then fails, or is skipped under
+    /// `--skip-non-finite`, in which case the result is none.
     fn check_and_step(
         &mut self,
         outcome: Result<Update>,

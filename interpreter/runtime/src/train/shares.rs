@@ -70,9 +70,12 @@ impl<'a> Shares<'a> {
         share_of: impl Fn(u64) -> usize,
     ) -> Result<()> {
         let old_shapes = env.shapes.clone();
-        let Some(section) = old_shapes.group().filter(|_| !self.groups.is_alone()) else {
+        let Some(section) = old_shapes.group() else {
             return Ok(());
         };
+        if self.groups.is_alone() {
+            return Ok(());
+        }
 
         // Reshard each token axis, and keep its routes for the values.
         let mut axes = BTreeMap::new();
@@ -91,15 +94,18 @@ impl<'a> Shares<'a> {
 
         let roots = train.roots();
         let read: BTreeSet<ValueId> = roots.flat_map(|root| values_read(graph, root)).collect();
-        // The order is the same on all ranks.
+        // Moving a value is a collective, so all ranks go through the values in the order of their ids.
         for (id, value) in BTreeMap::from_iter(std::mem::take(&mut env.values)) {
             let tokens = value.axes.last().and_then(|axis| Some((axes.get(axis)?, env.shapes.ragged(*axis)?)));
             let moved = match tokens {
+                // Every rank already has a value that is neither per token nor sharded.
                 None if value.sharded_items().is_none() => value,
                 _ if !read.contains(&id) => continue,
                 None => self.moved_texts(value, section, &env.shapes)?,
                 Some(((routes, old_axis), new_axis)) => match env.distributions.get_mut(&id) {
                     Some(distributions) => {
+                        // The value has the address of each token: its row of the hidden states, counted from 1. Move
+                        // those rows, and number them anew.
                         let rows = value.numbers()?;
                         let start =
                             |row: usize| rows.get(old_axis.offsets[row]).map_or(0, |address| *address as usize - 1);

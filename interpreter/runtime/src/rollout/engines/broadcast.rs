@@ -27,6 +27,7 @@ impl BroadcastGroup {
         };
 
         let sizes = in_parallel(servers, |server| server.world_size())?;
+        // This rank is rank 0 of the communicator. The GPU workers follow, server by server.
         let ranks_before = |server: usize| 1 + sizes[..server].iter().sum::<usize>();
         let size = ranks_before(servers.len());
         let group = BroadcastGroup {

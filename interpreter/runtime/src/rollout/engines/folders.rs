@@ -1,4 +1,4 @@
-//! The folders from which servers load weights: `engine-RANK-START/NUMBER-VERSION` in the run directory.
+//! The folders from which servers load weights: `engine-RANK-LAUNCH/NUMBER-VERSION` in the run directory.
 //!
 //! A network file system caches names, so none is used twice.
 
@@ -25,15 +25,13 @@ impl VersionFolders {
     /// Rank 0 removes the folders that a killed run has left.
     pub fn new(rank: usize, writers: &Writers) -> Result<VersionFolders> {
         let launch_id = format!("{:016x}", writers.token);
-        let entries = (rank == 0).then(|| fs::read_dir(&writers.out).ok()).flatten();
-        for entry in entries.into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            let rest = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
-            // Folders of earlier versions of rlhf have no launch id.
-            let (rank, id) = rest.map_or(("", ""), |rest| rest.split_once('-').unwrap_or((rest, "")));
-            let is_launch_id = id.is_empty() || id.len() == launch_id.len() && u64::from_str_radix(id, 16).is_ok();
-            if rank.parse::<usize>().is_ok() && is_launch_id && id != launch_id {
-                remove(&entry.path());
+        if rank == 0
+            && let Ok(entries) = fs::read_dir(&writers.out)
+        {
+            for entry in entries.flatten() {
+                if entry.file_name().to_str().is_some_and(|name| is_of_other_launch(name, &launch_id)) {
+                    remove(&entry.path());
+                }
             }
         }
 
@@ -68,6 +66,15 @@ impl Drop for VersionFolders {
     fn drop(&mut self) {
         remove(&self.out.join(&self.name));
     }
+}
+
+/// Whether `name` is `engine-RANK-LAUNCH` with a launch id other than `launch_id`.
+fn is_of_other_launch(name: &str, launch_id: &str) -> bool {
+    let Some(rest) = name.strip_prefix(PREFIX) else { return false };
+    // Folders of earlier releases of rlhf have no launch id.
+    let (rank, id) = rest.split_once('-').unwrap_or((rest, ""));
+    let is_launch_id = id.is_empty() || id.len() == launch_id.len() && u64::from_str_radix(id, 16).is_ok();
+    rank.parse::<usize>().is_ok() && is_launch_id && id != launch_id
 }
 
 fn remove(folder: &Path) {

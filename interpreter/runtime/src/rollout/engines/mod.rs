@@ -92,6 +92,8 @@ impl Sampler for RemoteSampler<'_> {
         let mut end = CallEnd::default();
         if let Some(servers) = servers.get(&self.id) {
             sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), |environment| {
+                // If no response has anything to sample, skip the weight sync. Otherwise the first prompt serves for
+                // its probes.
                 let Some(prompt) = request.active_slices().next().and(request.prompts.first()) else {
                     let count = request.slices.len();
                     return Ok(Generated {

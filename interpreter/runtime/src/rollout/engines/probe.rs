@@ -46,7 +46,10 @@ impl Probes {
         }
     }
 
-    /// Compares a server's response with the call's weights, which are `version`. The inner error says that it has other weights.
+    /// Scores a server's response with the call's weights, whose name is `version`, and compares the log-probabilities.
+    ///
+    /// The inner error says that the server computes with other weights, which the caller may cure by sending them in
+    /// another form. The outer error ends the run.
     pub fn check(
         &mut self,
         server: &Server,
@@ -67,6 +70,8 @@ impl Probes {
         let expected = scored(PROBE_TEMPERATURE)?;
         let reported = Vec::from_iter(sampled.logp.iter().map(|x| f64::from(*x)));
 
+        // A server is stale if it repeats its answer for an earlier version exactly, although the weights have changed
+        // since.
         let is_stale = |probe: &&Probe| {
             probe.version != version && probe.sampled == sampled && distance(&probe.expected, &expected) > CHANGED
         };
@@ -78,7 +83,9 @@ impl Probes {
 
         // Some servers report log-probabilities before applying the temperature.
         let gap = distance(&expected, &reported);
-        let is_suspect = gap > if self.earlier.is_empty() { CHANGED } else { TOLERANCE };
+        let is_first_probe = self.earlier.is_empty();
+        let allowed_gap = if is_first_probe { CHANGED } else { TOLERANCE };
+        let is_suspect = gap > allowed_gap;
         if is_suspect && distance(&scored(1.0)?, &reported) < TOLERANCE.min(gap / 2.0) {
             let help = match server.kind {
                 EngineKind::Vllm => "start vLLM with `--logprobs-mode processed_logprobs`",

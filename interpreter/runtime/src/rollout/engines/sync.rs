@@ -3,6 +3,10 @@
 //!
 //! A model with LoRA is sent as its base, once, and then as adapters. The base comes from the ranks rather than from the server's own
 //! checkpoint, which an earlier run may have replaced, and which differs from an NF4 base or one with an adapter merged in.
+//!
+//! The *leader* is the first rank of a call, which alone talks to the servers. A *label* is the name under which a
+//! server reports its weights. A *probe* has a server sample one response, and compares its log-probabilities with
+//! those that the ranks compute.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -30,6 +34,10 @@ const PROBED_LOADS: usize = 2;
 
 /// The suffix of weights that never change: a frozen model, or the base under adapters. They are written once.
 const BASE: &str = "-base";
+
+/// Whether the servers took the weights. The error is a refused adapter or a failed probe. It is kept apart from other
+/// faults because an adapter that fails in this way can still be sent as merged weights.
+type Acceptance = rlhf_base::Result<()>;
 
 /// A leader's knowledge of its servers, between calls.
 pub struct SyncState {
@@ -121,7 +129,9 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             sends_adapter = false;
         }
         if !sends_adapter {
-            self.deliver(servers, WeightForm::Merged)??;
+            let acceptance = self.deliver(servers, WeightForm::Merged)?;
+            // Merged weights have no fallback.
+            acceptance?;
         }
 
         // Remove the folders that no server uses any more.
@@ -135,7 +145,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
 
     /// Sends what the servers lack: the full weights in `form`, and the adapter if these are the base. The inner error is a refused
     /// adapter or a failed probe.
-    fn deliver(&mut self, servers: &[&Server], form: WeightForm) -> Result<rlhf_base::Result<()>> {
+    fn deliver(&mut self, servers: &[&Server], form: WeightForm) -> Result<Acceptance> {
         let model = self.ranks.model;
         let (name, adapter) = match form {
             WeightForm::Merged => (self.version.clone(), None),
@@ -152,7 +162,8 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let outdated = servers_where(&|version| *version != wanted);
         let lacking_weights = servers_where(&|version| version.label != wanted.label);
 
-        // The adapter is tried first, so that no base is written in vain.
+        // Test whether the servers accept an adapter before writing a base for it. The adapter is loaded again below,
+        // after the base.
         if let Err(refusal) = self.load_adapter(&lacking_weights, adapter.as_deref())? {
             return Ok(Err(refusal));
         }
@@ -164,7 +175,8 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             contents.version = wanted.clone();
             let loads = contents.loads.entry((model.id, form)).or_default();
             *loads += 1;
-            // An adapter starts at zero, so a server that misreads it shows only later.
+            // A new adapter has no effect yet, so the first probes cannot show that a server misreads it. Adapters are
+            // therefore also probed at loads 4, 8, 16 and so on.
             let is_early = *loads <= PROBED_LOADS || adapter.is_some() && loads.is_power_of_two();
             if is_early || loads.is_multiple_of(PROBE_EVERY) {
                 to_probe.push(*server);
@@ -219,11 +231,14 @@ impl<'a, 'r> WeightSync<'a, 'r> {
     }
 
     /// Loads the adapter if it has a `name`. The inner error is a server's refusal.
-    fn load_adapter(&mut self, servers: &[&Server], name: Option<&str>) -> Result<rlhf_base::Result<()>> {
+    fn load_adapter(&mut self, servers: &[&Server], name: Option<&str>) -> Result<Acceptance> {
         let model = self.ranks.model;
-        let Some((name, adapters)) = name.zip(model.shard.adapters()).filter(|_| !servers.is_empty()) else {
+        let Some((name, adapters)) = name.zip(model.shard.adapters()) else {
             return Ok(Ok(()));
         };
+        if servers.is_empty() {
+            return Ok(Ok(()));
+        }
 
         // Every rank has all adapters.
         let folder = self.folder(name, |ranks, folder| {
@@ -248,7 +263,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
     }
 
     /// Probes servers. The inner error says that one has other weights.
-    fn probe(&mut self, servers: &[&Server]) -> Result<rlhf_base::Result<()>> {
+    fn probe(&mut self, servers: &[&Server]) -> Result<Acceptance> {
         let model = self.ranks.model;
         for server in servers {
             let contents = &self.state.loaded[&server.url];

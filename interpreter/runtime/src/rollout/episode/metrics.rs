@@ -40,9 +40,12 @@ pub fn report(graph: &Graph, sampled: &Rollout, frame: &mut Frame) -> Result<()>
             let events = episode.retried.iter().map(|cause| cause.metric()).chain(unasked).collect();
             Some(EpisodeMetrics { response, numbers: episode.metrics.clone(), events })
         });
-    let mut metrics = match frame.env.shapes.ranks().filter(|_| sampled.infos.iter().any(|info| info.has_metrics)) {
-        Some(section) => broadcast_json(section, reduce(gather_json(section, local.collect(), 0)?, count))?,
-        None => reduce(local.collect(), count),
+    let has_metrics = sampled.infos.iter().any(|info| info.has_metrics);
+    let mut metrics = match frame.env.shapes.ranks() {
+        Some(section) if has_metrics => {
+            broadcast_json(section, reduce(gather_json(section, local.collect(), 0)?, count))?
+        }
+        _ => reduce(local.collect(), count),
     };
 
     // An agent may return a `failed` of its own.
@@ -53,7 +56,8 @@ pub fn report(graph: &Graph, sampled: &Rollout, frame: &mut Frame) -> Result<()>
     Ok(())
 }
 
-/// The means and the shares of `count` episodes, summed in the order of the responses under every plan.
+/// The mean of each number, and for each event the share of the `count` episodes that had it. Episodes are sorted
+/// first, so that rounding does not depend on which ranks held them.
 fn reduce(mut episodes: Vec<EpisodeMetrics>, count: f64) -> Vec<(String, f64)> {
     episodes.sort_by_key(|episode| episode.response);
     let mut numbers = BTreeMap::<String, Vec<f64>>::new();

@@ -84,7 +84,7 @@ pub fn with_environment(
     let mut model = model.clone();
     model.positions = model.positions.min(episodes.positions);
     let is_first = groups.tensor.group_rank() == 0 && groups.stages.group_rank() == 0;
-    let workers = episodes.workers.filter(|_| is_first);
+    let workers = if is_first { episodes.workers } else { None };
     let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, &model));
     let mut environment =
         ReplicaEnvironment { runner: runner.transpose()?, groups, max_episodes: episodes.max_episodes };

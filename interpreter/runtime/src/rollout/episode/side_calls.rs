@@ -1,4 +1,7 @@
-//! Removes the turns of an agent's untrained roles from its episode. Roles never share a thread, so no other context changes.
+//! Removes *side calls* from an agent's episode: the turns of roles that are not trained.
+//!
+//! A thread (one token sequence of the episode) belongs to a single role. So whole threads are removed, and every
+//! remaining turn keeps its context.
 
 use std::ops::Range;
 
@@ -45,6 +48,7 @@ pub fn omit(response: &OpenResponse) -> Option<OpenResponse> {
             episode.prompt = input.to_vec();
         }
 
+        // `continues` is the index of a turn, so it is renumbered too.
         for message in messages.iter().map(|message| message.with("thread", thread)) {
             let parent = message
                 .get("continues")

@@ -61,7 +61,8 @@ struct RemoteSequence {
     given: usize,
     limits: TurnLimits,
     finished: bool,
-    /// Padding ids that the server has sampled, and that were drawn again.
+    /// Padding ids that the server has sampled, and that were discarded. A padding id is a row of the LM head for which
+    /// the tokenizer has no token.
     rejected: Vec<u32>,
     /// Restarts of the server during the current request.
     restarts: usize,
@@ -148,10 +149,12 @@ impl External<'_> {
             }
 
             // Collect the answers. Block only if nothing else can advance.
-            let first = (in_flight > 0 && ended.is_empty()).then(|| arrived.recv_timeout(POLL_INTERVAL).ok()).flatten();
+            let must_wait = in_flight > 0 && ended.is_empty();
+            let first = if must_wait { arrived.recv_timeout(POLL_INTERVAL).ok() } else { None };
             for (index, answer) in first.into_iter().chain(arrived.try_iter()) {
                 let sequence = &mut sequences[index];
-                if !self.receive(sequence, answer?)? {
+                let is_turn_over = self.receive(sequence, answer?)?;
+                if !is_turn_over {
                     self.send(index, sequence, &answers);
                     continue;
                 }
@@ -244,8 +247,11 @@ impl External<'_> {
         std::thread::spawn(move || drop(answers.send((index, server.sample(&sample_request, &version, failures)))));
     }
 
-    /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended or paused. A server may stop
-    /// earlier: at a stop string before `min_tokens`, or at an end token of its own.
+    /// Appends a server's answer to a sequence, up to the token at which local decoding would have ended the turn. An
+    /// answer of `None` means that the server has lost its weights, which are then loaded again.
+    ///
+    /// Returns true if the turn has ended or paused, and false if the rest must be requested. A server may stop too
+    /// early: at a stop string before `min_tokens`, or at a token that only the server treats as EOS.
     fn receive(&mut self, sequence: &mut RemoteSequence, answer: Option<SampledResponse>) -> Result<bool> {
         let server = &self.servers.all()[sequence.server];
         let Some(answer) = answer else {

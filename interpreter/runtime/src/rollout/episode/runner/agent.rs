@@ -1,4 +1,8 @@
 //! The episodes of an agent: each request is a turn, which continues a thread or begins one.
+//!
+//! An agent is user code that sends chat requests. A *thread* is one token sequence: a request that extends the last
+//! turn of a thread appends its new messages there, and any other request begins a new thread. The model name in a
+//! request is its *role*. `episode.rewards` has one entry per turn, so its length is the number of turns so far.
 
 use rlhf_graph::Thoughts;
 use rlhf_graph::diag::{Code, Diagnostic};
@@ -15,7 +19,8 @@ const EFFORT: &str = "reasoning_effort";
 
 /// The reason for which a request gets no turn.
 enum RequestError {
-    /// The agent gets an error: the episode's end if it then gives up, and the error's code and message.
+    /// The agent gets an error response. The fields are the way in which the episode ends if the agent then gives up,
+    /// the error's code, and its message.
     Refused(EpisodeEnd, Refusal, String),
     /// The chat template would drop a message, or an image is invalid. This ends the run.
     Unread(Fault),
@@ -58,6 +63,7 @@ impl EpisodeRunner<'_> {
         self.env.accept(self.id(index));
 
         let mut messages = std::mem::take(&mut request.messages);
+        // If the request continues a turn in a new thread, its first message records that turn.
         let branches = |turn: &usize| last_thread(&self.episodes[index].env_tokens[..*turn]) != thread;
         if let Some((turn, first)) = request.continues.filter(branches).zip(messages.first_mut()) {
             *first = first.with("continues", turn);
@@ -67,7 +73,8 @@ impl EpisodeRunner<'_> {
         let episode = &mut self.episodes[index];
         episode.end = EpisodeEnd::Done;
         self.progress[index].request = Some(*request);
-        if episode.rewards.is_empty() {
+        let is_first_turn = episode.rewards.is_empty();
+        if is_first_turn {
             episode.request = messages;
             episode.prompt = tokens.clone();
             if self.asks_other_model(index) {
@@ -146,8 +153,11 @@ impl EpisodeRunner<'_> {
         }
     }
 
-    /// Tokenizes a request. If the template puts a new message before earlier turns, the request becomes one for a new thread.
-    /// If it refuses or drops one of several leading system messages, they are joined.
+    /// Tokenizes a request, with two fallbacks that rewrite the request.
+    ///
+    /// If the new messages cannot be appended to the continued turn, as when the template moves one before earlier
+    /// turns, the whole conversation is tokenized as a new thread. If the template refuses a new thread or drops a part
+    /// of it, several leading system messages are joined into one.
     fn tokenize_or_restart(
         &mut self,
         index: usize,
@@ -270,6 +280,7 @@ impl EpisodeRunner<'_> {
     fn warn_of_ignored(&mut self, request: &ChatRequest) {
         let sampling = self.config.sampling;
         let declared = &self.env.declared;
+        // A request may write "no top-k" as 0 or as -1, so `top_k` has two entries.
         let in_effect = [
             ("temperature", sampling.temperature),
             ("top_p", sampling.top_p.unwrap_or(1.0)),

@@ -1,4 +1,7 @@
 //! The end of an agent's episode: the roles that are trained, and the turns that get its rewards.
+//!
+//! The *role* of a turn is the model name in the agent's request. A *side role* is answered but not trained: its turns
+//! are later removed from the rollout.
 
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_workers::episodes::{EpisodeFailure, StepResult};
@@ -10,7 +13,8 @@ use crate::frame::EpisodeEnd;
 const POLICY: &str = "policy";
 
 impl EpisodeRunner<'_> {
-    /// Puts the reward on the last trained turn, or that of each role on its last turn.
+    /// Ends an agent's episode: marks its side roles, records why it ended, and assigns its rewards. The episode's
+    /// reward goes to the last trained turn. A reward for one role goes to the last turn of that role.
     pub(super) fn end_agent(&mut self, index: usize, outcome: StepResult) {
         if outcome.truncated {
             self.mark_side_roles_of_unscored(index);
@@ -36,23 +40,30 @@ impl EpisodeRunner<'_> {
         episode.metrics = outcome.metrics;
         for (role, reward) in &outcome.role_rewards {
             let last = Vec::from_iter(episode.roles()).iter().rposition(|turn_role| turn_role == role);
-            if let Some(turn) = last.filter(|_| !episode.side_roles.contains(role)) {
+            if let Some(turn) = last
+                && !episode.side_roles.contains(role)
+            {
                 episode.rewards[turn] += reward;
                 episode.reward += reward;
             }
         }
         let otherwise = self.env.declared.otherwise.as_ref().and_then(|value| value.number());
-        self.add_reward(index, otherwise.filter(|_| outcome.truncated).unwrap_or(outcome.reward));
+        let reward = if outcome.truncated { otherwise.unwrap_or(outcome.reward) } else { outcome.reward };
+        self.add_reward(index, reward);
     }
 
-    /// Marks side roles in an episode without a result, unless its roles may be players with a reward each.
+    /// Marks the side roles of an episode that returned no reward. If there is neither a `roles:` option nor a role
+    /// named "policy", nothing is marked: the roles may be players, each of which would have had a reward.
     pub(super) fn mark_side_roles_of_unscored(&mut self, index: usize) {
         if !self.env.declared.options.roles.is_empty() || self.episodes[index].roles().any(|role| role == POLICY) {
             self.mark_side_roles(index);
         }
     }
 
-    /// Marks the roles that `roles:` does not list. Without that option, a program that ignores roles trains one: R413.
+    /// Marks the roles that `roles:` does not list as side roles.
+    ///
+    /// Without `roles:`, all roles are trained if the program tells them apart. Otherwise only "policy", or else the
+    /// first role, is trained, and R413 warns of the others.
     fn mark_side_roles(&mut self, index: usize) {
         let declared = &self.env.declared;
         let listed = &declared.options.roles;
@@ -64,7 +75,9 @@ impl EpisodeRunner<'_> {
         };
         let side = Vec::from_iter(episode.roles().filter(|role| !is_trained(role)).map(String::from));
 
-        if let Some(first) = side.first().filter(|_| listed.is_empty()) {
+        if let Some(first) = side.first()
+            && listed.is_empty()
+        {
             let message = format!(
                 "`{}` also asks for the model {first:?}, and only the turns of {main:?} are trained",
                 declared.name

@@ -1,4 +1,11 @@
 //! The rules of an episode: turns become requests to an environment, and its replies become tokens.
+//!
+//! The sampler calls `reset` to begin an episode, and `step` after each turn. Both submit requests to the workers
+//! without waiting. `observations` collects the answers, and tells the sampler how each episode continues.
+//!
+//! With partial rollouts a call samples only a *slice* of each episode, and then *pauses* it for a later call. An
+//! episode is *due* if it must end in this call. `episode.rewards` has one entry per turn, so its length is the number
+//! of turns so far.
 
 mod agent;
 mod agent_end;
@@ -118,11 +125,14 @@ enum Waiting {
     Reward,
 }
 
+/// A sampled turn that awaits the environment's reply.
 #[derive(Clone)]
 struct PendingTurn {
     tokens: Vec<u32>,
     finished: bool,
+    /// The most tokens that the reply may have; none if the response cannot have another turn.
     room: Option<usize>,
+    /// The turn's tool calls, including those that did not parse.
     attempts: Vec<ParsedCall>,
 }
 
@@ -131,10 +141,13 @@ impl<'a> EpisodeRunner<'a> {
     pub fn new(env: &'a mut Environment, mut config: EpisodeConfig<'a>, model: &'a Config) -> Result<Self> {
         let mut call_format = None;
         if !env.tools.is_empty() {
+            // A single tool without required parameters may really be a function that creates an environment.
             let may_be_factory =
                 matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
             call_format = Some(config.tokenizer.call_format().map_err(|mut diagnostic| {
-                if let Some(help) = diagnostic.help.as_mut().filter(|_| may_be_factory) {
+                if let Some(help) = diagnostic.help.as_mut()
+                    && may_be_factory
+                {
                     *help += "; a function that returns an environment needs `args: {}`";
                 }
                 diagnostic
@@ -182,7 +195,10 @@ impl<'a> EpisodeRunner<'a> {
     /// Starts an episode, or resumes a paused one.
     pub(super) fn reset(&mut self, index: usize) {
         self.indices.insert(self.id(index), index);
-        if let Some(log) = self.progress[index].paused.take().filter(|_| self.env.has_state) {
+        let paused = self.progress[index].paused.take();
+        if self.env.has_state
+            && let Some(log) = paused
+        {
             self.env.restore(self.id(index), log);
             return self.resume(index);
         }
@@ -214,7 +230,8 @@ impl<'a> EpisodeRunner<'a> {
         self.episodes[index].messages.push(message);
         self.episodes[index].rewards.push(0.0);
 
-        // With tools, a turn without a call is the final answer.
+        // With tools, a turn without a call is the final answer. With TRL-style reward functions, so is a turn with a
+        // malformed call.
         let is_text = self.env.declared.has_reward_functions() && attempts.iter().any(ParsedCall::is_err);
         if self.call_format.is_some() && (attempts.is_empty() || is_text) {
             return self.conclude(index, if finished { EpisodeEnd::Done } else { EpisodeEnd::Tokens });
@@ -308,7 +325,8 @@ impl<'a> EpisodeRunner<'a> {
         self.send_limits(index);
         let episode = &self.episodes[index];
         let mut prompt = batch::context(&episode.prompt, &self.sampled[index], &episode.env_tokens);
-        // A thread that is passed as a prompt stays in the prefix cache while others run. A decode step reads its last token.
+        // With several threads, pass all tokens but the last as the prompt, because prompts stay in the prefix cache
+        // while other threads run. The last token is left as the input of a decode step.
         let has_threads = episode.env_tokens.iter().any(|reply| reply.thread > 0);
         let context = prompt.split_off(if has_threads { prompt.len() - 1 } else { episode.prompt.len() });
         let turn = episode.env_tokens.last().map_or(0, |reply| reply.before);
@@ -359,7 +377,8 @@ impl<'a> EpisodeRunner<'a> {
 
     /// Tokenizes the prompt with the text that `reset` returned, and begins the first turn.
     fn open(&mut self, index: usize, opening: String) -> Result<()> {
-        if !self.episodes[index].prompt.is_empty() {
+        let has_begun = !self.episodes[index].prompt.is_empty();
+        if has_begun {
             self.resume(index);
             return Ok(());
         }
@@ -389,6 +408,7 @@ impl<'a> EpisodeRunner<'a> {
         let bytes: usize = outcome.observations.iter().map(String::len).sum();
         let messages = self.messages(turn, outcome.observations, outcome.lists);
 
+        // Either the tokens that precede the next turn, or the reason for which the episode ends.
         let next = match turn.room {
             _ if !turn.finished => Err(EpisodeEnd::Tokens),
             _ if outcome.done => Err(EpisodeEnd::Done),
@@ -406,7 +426,9 @@ impl<'a> EpisodeRunner<'a> {
         };
 
         let episode = &mut self.episodes[index];
-        if next.is_ok() || (1..=MAX_BYTES_PER_TOKEN * self.model.positions).contains(&bytes) {
+        // The model never reads a final reply. It is recorded anyway, unless it is empty or far too long.
+        let is_worth_recording = (1..=MAX_BYTES_PER_TOKEN * self.model.positions).contains(&bytes);
+        if next.is_ok() || is_worth_recording {
             episode.messages.extend(messages);
         }
         match next {
@@ -435,7 +457,9 @@ impl<'a> EpisodeRunner<'a> {
         turn.attempts.iter().enumerate().map(result).collect()
     }
 
-    /// Tokenizes a text of so many bytes; none if it has more than `room` tokens.
+    /// Runs `encode`, and checks that the model can read the resulting tokens and images. Returns none if there are
+    /// more than `room` tokens. `bytes` is the length of the text, by which one that cannot fit is rejected without
+    /// tokenizing it.
     fn encode_within(
         &self,
         bytes: usize,
