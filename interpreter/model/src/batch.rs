@@ -1,4 +1,9 @@
 //! Prompts and responses as token ids: the input of every model call.
+//!
+//! In a multi-turn episode, a response holds only the tokens that the model has sampled. The environment's replies are
+//! kept beside it, as [`EnvTokens`]. A *thread* is one token sequence that the model reads from its beginning. Usually
+//! the whole episode is thread 0, which follows the prompt. A turn whose context does not continue that sequence
+//! belongs to another thread.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -37,19 +42,23 @@ pub struct EnvTokens {
 /// The tokens of a thread. A token that the model has sampled is paired with its index in the response.
 pub type Thread = Vec<(u32, Option<usize>)>;
 
-/// The threads of a response, at least one, without its prompt.
+/// Interleaves the sampled `tokens` with the environment's replies, and returns the sequence of each thread. Thread 0
+/// always exists, and does not include the prompt.
 pub fn threads(tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<Thread> {
     let mut replies = env_tokens.iter().peekable();
     let mut threads = vec![vec![]];
     let mut current = 0;
 
+    // The range is inclusive, since a reply may follow the last sampled token.
     for index in 0..=tokens.len() {
         if let Some(reply) = replies.next_if(|reply| reply.before == index) {
             current = reply.thread;
             threads.resize(threads.len().max(current + 1), vec![]);
             threads[current].extend(reply.tokens.iter().map(|token| (*token, None)));
         }
-        threads[current].extend(tokens.get(index).map(|token| (*token, Some(index))));
+        if let Some(&token) = tokens.get(index) {
+            threads[current].push((token, Some(index)));
+        }
     }
     threads
 }
@@ -120,7 +129,7 @@ impl TokenBatch {
         self.regrouped(self.prompts[range].to_vec(), self.group, responses)
     }
 
-    /// A range of responses with their prompts: whole groups, or some of one.
+    /// A range of responses with their prompts. The range either consists of complete groups, or lies within one group.
     pub fn select_part(&self, range: Range<usize>) -> TokenBatch {
         let prompts = range.start / self.group..range.end.div_ceil(self.group);
         let group = if prompts.len() == 1 { range.len() } else { self.group };

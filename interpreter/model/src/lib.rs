@@ -233,6 +233,7 @@ impl Model {
 
         let len = match part.base {
             BaseFormat::Full => zero_shards.len(zero_shards.weights()),
+            // NF4 layers have their own storage, so the buffer holds only the parameters before and after them.
             BaseFormat::Nf4 => zero_shards.ends().iter().map(parallel::zero::length).sum(),
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
@@ -306,6 +307,7 @@ impl Model {
     /// The layout of [`Model::flat`].
     fn storage(&self) -> Storage {
         match self.four_bits {
+            // As under ZeRO-3, the parameters outside the layers are adjacent at the start of the buffer.
             Some(_) => Storage::Sharded,
             None => self.zero_shards.weights(),
         }
@@ -340,8 +342,8 @@ impl Model {
         self.layout.weights.layers[index].iter().map(weight).collect()
     }
 
-    /// A frozen reference with the parameters as they were loaded. It shares the base of a model with adapters, and copies any
-    /// other.
+    /// A frozen reference model with the parameters as they were loaded. If this model has adapters or NF4 layers and
+    /// the same dtype, the reference shares its frozen base. Otherwise the reference is a copy.
     pub fn anchor(&self, dtype: Dtype) -> Model {
         if self.is_plain() || dtype != self.dtype {
             return self.snapshot_in(dtype);

@@ -39,7 +39,8 @@ pub(crate) struct RoutingCodec {
     top_k: i64,
     /// The dtype of an expert's id.
     id: Kind,
-    /// Each expert's term of the checksum, i64 `[local layers, experts]`. A sum does not depend on their order.
+    /// A fixed random number for each expert, i64 `[local layers, experts]`. The checksum is the sum of the selected
+    /// experts' numbers, so it does not depend on the order of selection.
     terms: Tensor,
 }
 
@@ -122,7 +123,9 @@ impl SampledRouting {
 
         Some(SampledRouting {
             recorded: on_device(recorded().map(|(token, _)| token).collect()),
-            checksums: on_device(recorded().map(|(_, record)| record[0] * i64::from(model.shard.is_first())).collect()),
+            checksums: on_device(
+                recorded().map(|(_, record)| if model.shard.is_first() { record[0] } else { 0 }).collect(),
+            ),
             replayed: on_device(replayed().map(|(token, _)| token).collect()),
             experts: codec.local_experts(&words.view([-1, width as i64])),
             codec,

@@ -1,6 +1,11 @@
-//! The places of a rank's attention layers in the paged KV cache.
+//! Where each of a rank's attention layers keeps its keys and values in the paged KV cache.
 //!
-//! The kernels see a cache with the layers of one [group](LayerGroups), in which each sequence has one slot per group.
+//! Layers with a sliding window free their old pages, and layers with full attention do not, so they cannot share a
+//! page table. The layers are therefore divided into [groups](LayerGroups) with the same kind of attention, and a page
+//! holds tokens for the layers of one group.
+//!
+//! A *slot* is an entry of the page table. The scheduler gives each sequence one slot, which this file maps to one
+//! kernel slot per group: with two groups, sequence 3 has the kernel slots 6 and 7.
 
 use std::ops::Range;
 
@@ -43,9 +48,11 @@ pub struct Growth {
 }
 
 impl Growth {
-    /// The growth of the sequences of `places` in `steps` decode steps. The rows of a sequence are adjacent.
+    /// The positions that each sequence gains in `steps` decode steps. `places` locates each token of the first step,
+    /// and the tokens of a sequence are adjacent. Every further step adds one token.
     pub fn of_steps(places: &[TokenSlot], steps: usize) -> Vec<Growth> {
         let growth = |rows: &[TokenSlot]| {
+            // `own.len` includes the row's new token.
             let start = rows[0].own.len - 1;
             Growth {
                 slot: rows[0].own.slot,
@@ -89,7 +96,7 @@ impl CacheLayout {
         sequence * self.attention.len()..(sequence + 1) * self.attention.len()
     }
 
-    /// `places` with the kernels' slots of a group.
+    /// Translates the scheduler's slots in `places` to the kernel slots of a group of layers.
     pub fn places(&self, places: &[TokenSlot], group: usize) -> Vec<TokenSlot> {
         let span = |span: Prefix| Prefix { slot: self.slots(span.slot).start + group, ..span };
         places

@@ -30,14 +30,14 @@ pub struct PrefillChunk<'t> {
     /// The prompt, if the slot holds a response.
     pub context: Option<Prefix>,
     pub slot: usize,
-    /// Tokens of the slot before the chunk.
+    /// The number of tokens that precede the chunk in its slot.
     pub start: usize,
-    /// Another slot from which those tokens are copied first.
+    /// Another slot with the same first `start` tokens, from which they are copied before the chunk runs.
     pub source: Option<usize>,
 }
 
 impl PrefillChunk<'_> {
-    /// Tokens of the slot after the chunk.
+    /// The number of tokens in the slot once the chunk is added.
     pub fn end(&self) -> usize {
         self.start + self.tokens.len()
     }
@@ -53,7 +53,7 @@ impl PrefillChunk<'_> {
         Growth { slot: self.slot, positions: self.start..self.end(), is_response: self.context.is_some() }
     }
 
-    /// The tokens as rows of a decode step.
+    /// The position and the cache location of each token, in the form that a decode step takes.
     pub fn places(&self) -> impl Iterator<Item = TokenSlot> {
         let context = self.context;
         let slot = self.slot;
@@ -125,16 +125,20 @@ impl Model {
     }
 }
 
-/// Starts the recurrent state of each sequence whose first token is among `places`, as a copy of its prompt's.
+/// Starts the recurrent state of each sequence whose first token is among `places`. The state of a response begins as a
+/// copy of its prompt's state.
 pub(crate) fn begin_states(states: &mut Option<States>, places: &[TokenSlot]) {
-    for place in places.iter().filter(|place| place.own.len == 1) {
-        if let Some(states) = states {
+    let Some(states) = states else { return };
+    for place in places {
+        let is_first_token = place.own.len == 1;
+        if is_first_token {
             states.begin(place.own.slot, place.context.map(|prompt| prompt.slot));
         }
     }
 }
 
-/// Numbers the ops that keep state, in the order of execution: their layers in the KV cache and in the recurrent states.
+/// Counts the attention ops and the gated DeltaNet ops as they execute. The n-th attention op uses layer n of the KV
+/// cache, and the n-th DeltaNet op uses layer n of the recurrent states.
 #[derive(Default)]
 struct StateLayers {
     attention: usize,

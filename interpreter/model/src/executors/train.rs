@@ -26,6 +26,10 @@ use crate::routing_replay::SampledRouting;
 use crate::sizes::SIZES;
 use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 
+/// Offsets from this pipeline stage to its neighbours.
+const NEXT_STAGE: isize = 1;
+const PREVIOUS_STAGE: isize = -1;
+
 /// Everything about one packed batch that its layers share.
 #[derive(Debug)]
 pub struct TrainExecutor {
@@ -45,15 +49,20 @@ pub struct TrainExecutor {
     delta: Option<ChunkedDelta>,
     /// The tokens whose outputs are read. The last block computes no others.
     read: Option<Tensor>,
-    /// The tokens that are not [`Packed::repeated`], unless that is all of them.
+    /// The tokens that count in the router's statistics: those that are not [`Packed::repeated`]. `None` means all.
     counted: Option<Tensor>,
     shard: Option<TokenShard>,
     sampled_routing: Option<SampledRouting>,
 }
 
-/// Receives what each op with state would cache: queries, keys and values after RoPE, or a DeltaNet's projection. If it computes
-/// the op over the cache, it returns the output, with attention's log-sum-exp if the op asks for it. The latents of MLA come first,
-/// with their up projection as the op.
+/// A callback by which prefill connects a pass to the KV cache and the recurrent states. Its tensor depends on the op:
+///
+/// * Attention passes its queries, keys and values after RoPE.
+/// * A gated DeltaNet passes its input projection.
+/// * MLA's up projection passes the latents, before the attention op that they belong to.
+///
+/// The hook returns `None` to let the executor compute the op. Otherwise it returns the op's output, with attention's
+/// log-sum-exp if the op asks for it.
 pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(Tensor, Option<Tensor>)>;
 
 /// By-products of a forward pass.
@@ -205,11 +214,11 @@ impl TrainExecutor {
     ) {
         let mut d_x = match d_output {
             Some(d_output) => self.tp.local_rows(&d_output).contiguous(),
-            None => self.receive(model, 1, self.kind),
+            None => self.receive(model, NEXT_STAGE, self.kind),
         };
 
         let is_filler = self.shard.as_ref().is_some_and(|shard| shard.is_filler);
-        let balance = model.config.balance().filter(|_| !is_filler);
+        let balance = if is_filler { None } else { model.config.balance() };
         let d_balance = balance.and_then(|weight| {
             let d_balance = all_routes.unwrap_or(saved.router_stats).gradient()?;
             Some((d_balance * weight).to_device(model.device()))
@@ -231,7 +240,7 @@ impl TrainExecutor {
         if model.shard.is_first() {
             self.embedding.backward(model, grads, &self.tp, &d_x);
         } else {
-            send(model, &d_x, -1);
+            send(model, &d_x, PREVIOUS_STAGE);
         }
         grads.wait();
     }
@@ -523,7 +532,8 @@ impl TrainExecutor {
         let layers = &model.layout.descriptions;
         let blocks = &layers[index].blocks;
         let is_last = index + 1 == layers.len() && position + 1 == blocks.len();
-        self.read.as_ref().filter(|_| is_last && blocks[position].ops.is_empty())
+        let is_token_wise = blocks[position].ops.is_empty();
+        if is_last && is_token_wise { self.read.as_ref() } else { None }
     }
 
     fn plan(&self, op: &AttentionOp) -> &PackedAttention {
@@ -540,7 +550,7 @@ impl TrainExecutor {
         if model.shard.is_first() {
             self.embedding.forward(model, &self.tp).to_kind(kind)
         } else {
-            self.receive(model, -1, kind)
+            self.receive(model, PREVIOUS_STAGE, kind)
         }
     }
 
@@ -549,7 +559,7 @@ impl TrainExecutor {
         if model.shard.is_last() {
             return self.tp.gather(&x);
         }
-        send(model, &x, 1);
+        send(model, &x, NEXT_STAGE);
         x
     }
 

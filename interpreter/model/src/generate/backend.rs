@@ -1,4 +1,7 @@
 //! The scheduler's interface to a device, like vLLM's model runner: prefills and decoding steps, each followed by sampling.
+//!
+//! A *draw* is the sampling of one token. A *slot* is a sequence's entry in the KV cache. A step can be *repeated*: the
+//! device feeds the sampled tokens back as the next input, without returning to the scheduler.
 
 use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::sample;

@@ -14,8 +14,8 @@ pub(super) struct BlockManager {
     groups: LayerGroups,
     /// Tokens of a prefill chunk at most.
     chunk: usize,
-    pages: usize,
-    sequences: usize,
+    max_pages: usize,
+    max_sequences: usize,
     /// Allocated pages.
     used: usize,
     /// Running responses, oldest first.
@@ -26,7 +26,7 @@ pub(super) struct BlockManager {
 #[derive(Clone, Copy, Debug)]
 struct Running {
     pages: usize,
-    /// Tokens that have pages in layers with full attention: from admission on, the whole context.
+    /// The number of tokens that have pages in layers with full attention. Admission reserves the entire context.
     reserved: usize,
     /// The end of the positions that have been scheduled. A sliding window has pages up to there.
     scheduled: usize,
@@ -48,7 +48,7 @@ pub(super) struct Candidate {
     pub response: usize,
     /// The context length after the prompt.
     pub tokens: usize,
-    /// The part of the context that earlier calls have made.
+    /// The number of context tokens that come from earlier calls of a partial rollout.
     pub prefix: usize,
     pub prompt: usize,
     pub prompt_tokens: usize,
@@ -59,8 +59,8 @@ impl BlockManager {
         BlockManager {
             chunk,
             groups,
-            pages: groups.pages_in(capacity.tokens),
-            sequences: capacity.sequences,
+            max_pages: groups.pages_in(capacity.tokens),
+            max_sequences: capacity.sequences,
             used: 0,
             responses: BTreeMap::new(),
             prompts: BTreeMap::new(),
@@ -70,22 +70,23 @@ impl BlockManager {
     /// Whether a response may start, if responses grow by about `expected` tokens. Counting their expected pages, and not their
     /// current ones, keeps preemption rare.
     pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
-        let pages = |tokens: usize, scheduled: usize, prefix: usize| {
+        let expected_pages = |tokens: usize, scheduled: usize, prefix: usize| {
             self.groups.response_pages(tokens.max(prefix + expected), self.chunk.min(tokens - scheduled))
         };
         let running = self
             .responses
             .values()
-            .map(|running| running.pages.max(pages(running.reserved, running.scheduled, running.prefix)));
-        let responses = running.chain([pages(candidate.tokens, 0, candidate.prefix)]);
+            .map(|running| running.pages.max(expected_pages(running.reserved, running.scheduled, running.prefix)));
+        let responses = running.chain([expected_pages(candidate.tokens, 0, candidate.prefix)]);
 
+        // Idle prompts do not count, since they can be evicted.
         let other_prompts = self.prompts.iter().filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
         let prompts =
             other_prompts.map(|(_, prompt)| prompt.pages).chain([self.groups.prompt_pages(candidate.prompt_tokens)]);
         let (count, total_pages) =
             responses.chain(prompts).fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
 
-        let fits = total_pages <= self.pages && count <= self.sequences;
+        let fits = total_pages <= self.max_pages && count <= self.max_sequences;
         self.responses.is_empty() || fits
     }
 
@@ -106,6 +107,7 @@ impl BlockManager {
             prompt: candidate.prompt,
         };
         self.responses.insert(candidate.response, running);
+        // No position is scheduled yet, so this allocates only the reserved pages.
         self.grow(candidate.response, &(0..0));
     }
 
@@ -113,12 +115,12 @@ impl BlockManager {
     pub(super) fn has_space(&self, response: usize, positions: &Range<usize>) -> bool {
         let running = self.responses[&response];
         let extra_pages = running.grown_to(positions, &self.groups).pages.saturating_sub(running.pages);
-        extra_pages == 0 || self.used + extra_pages <= self.pages
+        extra_pages == 0 || self.used + extra_pages <= self.max_pages
     }
 
     /// Whether pages or sequences exceed the capacity.
     pub(super) fn is_overfull(&self) -> bool {
-        self.used > self.pages || self.responses.len() + self.prompts.len() > self.sequences
+        self.used > self.max_pages || self.responses.len() + self.prompts.len() > self.max_sequences
     }
 
     /// Gives a running response the pages to compute these positions, and frees those behind its sliding window.

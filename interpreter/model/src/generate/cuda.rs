@@ -26,7 +26,8 @@ use crate::sizes::SIZES;
 
 const _: () = assert!(kv_cache::LARGEST_PAGE <= LARGEST_PAGE, "the attention kernels read whole pages");
 
-/// Cached keys that count as one token of a prefill pass, which gathers one layer's keys and values at a time.
+/// This many cached keys count as one token in the budget of a prefill pass. They take memory because the pass gathers
+/// them from the cache, one layer at a time.
 pub const KEYS_PER_TOKEN: usize = 4;
 
 /// The number of turns that the responses of a call may have.
@@ -148,6 +149,20 @@ impl<'a> CudaBackend<'a> {
         passes(&chunks, budget).filter_map(|pass| executor.prefill(pass).transpose()).collect()
     }
 
+    /// The number of decode steps that may run before the host reads their tokens.
+    fn max_repeats(&self) -> usize {
+        // The first pipeline stage needs the last one's tokens.
+        let is_pipelined = self.model.shard.pp.count != 1;
+        // A recurrent state cannot drop tokens that were sampled after the end of a turn.
+        let must_stop_at_turn_end = self.states.is_some() && self.turns == Turns::Several;
+        if is_pipelined || must_stop_at_turn_end {
+            return 1;
+        }
+
+        // A round reaches into one further page at most.
+        ROUND.min(self.slots.pages.size())
+    }
+
     fn executor(&mut self) -> (CudaExecutor<'_>, &mut GraphSteps) {
         let executor = CudaExecutor {
             model: self.model,
@@ -171,14 +186,7 @@ impl Backend for CudaBackend<'_> {
                 Turns::One => rows,
                 Turns::Several => rows.max(SIZES.episode_rows),
             },
-            repeats: match stages {
-                // A recurrent state cannot drop tokens that were sampled after the end of a turn.
-                1 if self.states.is_some() && self.turns == Turns::Several => 1,
-                // A round reaches into one further page at most.
-                1 => ROUND.min(self.slots.pages.size()),
-                // The first pipeline stage needs the last one's tokens.
-                _ => 1,
-            },
+            repeats: self.max_repeats(),
             in_flight: stages,
             chunk_tokens: SIZES.gpu_chunk_tokens,
             prefill_tokens: self.prefill_tokens,

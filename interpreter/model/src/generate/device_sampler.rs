@@ -56,8 +56,8 @@ impl<'a> DeviceSampler<'a> {
         })
     }
 
-    /// Samples the next step, which `counter` names on the device, from this rank's `shard` of the logits. The first rows of `next`
-    /// are overwritten, and hold the tokens if another step follows.
+    /// Samples one step from this rank's vocabulary `shard` of the logits. `counter` holds the step's index on the
+    /// device. The first rows of `next` are overwritten; if another step follows, they hold its input tokens.
     pub fn sample(&mut self, gpu: &Gpu, counter: &Tensor, shard: &Tensor, next: &Tensor) -> Result<()> {
         let exchange = match self.model.groups.logits {
             LogitsExchange::AllGather => logits_exchange::all_gather,
@@ -121,7 +121,8 @@ impl<'a> DeviceSampler<'a> {
 /// Renumbers the draws from this rank's share of `rows`, and skips the others.
 fn local_draws<'a>(group: &dyn Group, rows: usize, draws: &[DrawRequest<'a>]) -> Vec<DrawRequest<'a>> {
     let local = logits_exchange::local_rows(group, rows);
-    // Fake peers sample nothing. Their responses would all be zeros, which training packs as one.
+    // The peers in a fake group sample nothing, so their draws read local row 0 instead of being skipped. Otherwise
+    // their responses would all be zeros, and training would pack these equal responses as one.
     let elsewhere = if group.is_fake() && !local.is_empty() { 0 } else { DrawRequest::SKIPPED };
     let renumber = |row: usize| if local.contains(&row) { row - local.start } else { elsewhere };
     draws.iter().map(|draw| DrawRequest { logits_row: renumber(draw.logits_row), ..*draw }).collect()

@@ -20,7 +20,7 @@ pub trait Environment {
     /// Submits a turn of the model, without waiting for the reply.
     fn step(&mut self, response: usize, turn: Turn);
 
-    /// Pauses an episode within a turn, at the end of its slice.
+    /// Pauses an episode in the middle of a turn, because a partial rollout has used up this call's token budget.
     fn pause(&mut self, response: usize);
 
     /// Takes the observations that have arrived since the last call, by response.
@@ -53,7 +53,9 @@ pub enum Observation {
     Prompt(Vec<u32>),
     /// The limits of the next turn. It precedes the observation that begins that turn.
     Limits(TurnLimits),
-    /// A paused episode, or one that changes its thread: its prompt, all tokens after that, and the start of the current turn among the model's own.
+    /// The full context of an episode that continues after a pause, or whose next turn does not extend the previous
+    /// context. `context` holds all tokens after `prompt`. `turn` is the index among the model's sampled tokens at
+    /// which the current turn starts.
     Resumed { prompt: Vec<u32>, context: Vec<u32>, turn: usize },
     /// Tokens that the model reads before its next turn.
     Reply(Vec<u32>),
@@ -82,6 +84,6 @@ pub struct TurnLimits {
 impl TurnLimits {
     /// Tokens that a turn of this length may still sample.
     pub fn left(&self, sampled: usize) -> usize {
-        self.max_tokens.map_or(usize::MAX, |most| most - sampled)
+        self.max_tokens.map_or(usize::MAX, |limit| limit - sampled)
     }
 }

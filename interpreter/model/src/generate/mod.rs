@@ -100,7 +100,10 @@ pub struct TokenizerInfo<'a> {
 const STOP_MARGIN: usize = 8;
 
 impl TokenizerInfo<'_> {
-    /// Whether the last of a response's tokens ends the turn that began at `turn`. A stop string may begin among the `given` tokens.
+    /// Whether the last of a response's `tokens` ends the current turn, by being EOS or by completing a stop string.
+    ///
+    /// The turn begins at index `turn`. The first `given` tokens come from `prefix:` and were not sampled; a stop
+    /// string may begin among them.
     pub fn ends_turn(
         &self,
         (sampling, limits): (&Sampling, &TurnLimits),
@@ -118,7 +121,8 @@ impl TokenizerInfo<'_> {
                 || self.completes_stop(&sampling.stop, tokens, given))
     }
 
-    /// Whether the last token completes a stop string that may have begun among the `given` tokens.
+    /// Whether the last token completes a stop string that may have begun among the first `given` tokens. Those tokens
+    /// may already contain stop strings, which end nothing, so this counts the matches with and without the last token.
     fn completes_stop(&self, stops: &[String], tokens: &[u32], given: usize) -> bool {
         let start = stops.iter().map(|stop| tokens.len().saturating_sub(stop.len() + STOP_MARGIN)).min();
         let count = |tokens: &[u32]| -> usize {
@@ -128,7 +132,8 @@ impl TokenizerInfo<'_> {
         start.is_some_and(|start| start < given && count(&tokens[start..]) > count(&tokens[start..tokens.len() - 1]))
     }
 
-    /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.
+    /// Whether a stop string occurs near the end of `tokens`. Only the tail is decoded: one token per byte of the
+    /// longest stop string, plus a margin.
     fn contains_stop(&self, stops: &[String], tokens: &[u32]) -> bool {
         let Some(longest) = stops.iter().map(String::len).max() else {
             return false;
@@ -252,7 +257,7 @@ impl<'a> GenerationRequest<'a> {
         let mut response_pages = Vec::from_iter(self.active_slices().map(pages));
         response_pages.sort_unstable();
 
-        // Skipped responses thin out their groups.
+        // If some responses are skipped, each running response may need a prompt of its own.
         let group = if response_pages.len() < prompt_pages.len() * self.group { 1 } else { self.group };
         let live_prompts = kv_cache::live_prompts(prompt_pages.len(), group, self.max_running());
         let responses = response_pages.into_iter().rev().take(self.max_running()).fold(0, usize::saturating_add);
@@ -388,6 +393,7 @@ pub fn slow_path(model: &Model) -> Option<&'static str> {
     }
 }
 
+/// Sizes the KV cache, chooses the backend (uncached, CPU or CUDA), and runs the scheduler on it.
 fn decode(
     model: &Model,
     tokenizer: TokenizerInfo,
@@ -409,11 +415,14 @@ fn decode(
     let size_limit = (SIZES.cached_sequences * (request.longest_prompt() + max_tokens + 1) as f64) as usize;
     let groups = model.layer_groups(page);
     let required_capacity = request.required_capacity(&groups);
-    let cache_tensors = groups.size * if model.attention_ops().any(|op| op.latent.is_some()) { 1 } else { 2 };
+    // A layer caches keys and values, or under MLA only latents.
+    let tensors_per_layer = if model.attention_ops().any(|op| op.latent.is_some()) { 1 } else { 2 };
+    let cache_tensors = groups.size * tensors_per_layer;
     let capacity = request.cache.tokens.min(size_limit);
     let tokens = capacity.min(match turns {
         Turns::One => required_capacity,
-        // Replies have any length. A cache that grows for them holds one of its tensors twice.
+        // Replies can have any length, so the cache may have to grow. Growing copies one tensor at a time, so this
+        // leaves space for one more tensor.
         Turns::Several if on_gpu => required_capacity.max(capacity - capacity / (cache_tensors + 1)),
         Turns::Several => usize::MAX,
     });

@@ -37,8 +37,11 @@ impl PrefixCache {
         }
     }
 
-    /// Adds prompts, and returns the two stages of their prefill: their common prefix unless it is cached, then the rest of each.
-    /// A stage copies its chunks' sources before it advances them.
+    /// Registers new prompts, and returns the chunks to prefill, in two stages.
+    ///
+    /// The first stage computes the prefix that all these prompts share, in the first prompt's slot. It is `None` if
+    /// there is no such prefix, or if it is cached already. The second stage computes the rest of each prompt. Within a
+    /// stage, the caller must copy from the chunks' `source` slots before it computes any chunk.
     pub(super) fn insert<'p>(&mut self, prompts: SlotPrompts<'p>) -> (Option<PrefillChunk<'p>>, Vec<PrefillChunk<'p>>) {
         let [(slot, first), others @ ..] = prompts else {
             return (None, vec![]);

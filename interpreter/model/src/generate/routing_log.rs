@@ -1,4 +1,7 @@
 //! The [routing records](crate::routing_replay) of a generation call, collected step by step.
+//!
+//! A record describes the experts that an MoE selected for one token, in a fixed number of i64 *words*. Each pipeline
+//! stage records its own layers, and a sum over the stages completes the records.
 
 use rlhf_comm::{Combine, Group};
 use tch::{Device, Tensor};
@@ -28,8 +31,11 @@ impl RoutingLog {
         })
     }
 
-    /// Records a step, given the experts of each repetition, and each draw's response with the number of its new tokens so far.
-    /// Records beyond that number are of dropped draws, and are overwritten.
+    /// Records a decode step. `selected` has the experts of each repetition of the step. `draws` yields, for each
+    /// sampled row, its response and the number of tokens that this call has sampled for it so far.
+    ///
+    /// An earlier step may have run past the end of a turn. Its surplus tokens were dropped, and their records are
+    /// overwritten here.
     pub fn add(&mut self, selected: &[Tensor], draws: impl Iterator<Item = (usize, usize)>) -> Result<()> {
         let width = self.codec.width(self.detail);
         let by_draw = Tensor::f_stack(selected, 2)?.flatten(1, 2);

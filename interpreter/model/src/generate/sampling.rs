@@ -35,6 +35,8 @@ impl VocabParallelLogits<'_> {
             return Ok(sample::sample_rows(rows, self.vocabulary, rule, requests));
         }
 
+        // Otherwise the ranks exchange a few numbers per request: the largest logit, which stabilizes the softmax, and
+        // then the probability mass of each shard. The masses tell in which shard the random number falls.
         let part = VocabShard { logits: self.logits, tokens: self.tokens.clone(), rule, requests };
         let maxima = Tensor::from_slice(&part.tops());
         self.group.all_reduce(&maxima, Combine::Max)?;
@@ -46,7 +48,7 @@ impl VocabParallelLogits<'_> {
         self.group.all_gather(&local_weights, &gathered)?;
         let weights = Vec::<f64>::try_from(&gathered)?;
 
-        // One rank has each draw, the others zeros.
+        // The rank with that shard samples the token and the others contribute zeros, so a sum distributes it.
         let draws = part.draws(self.group.group_rank(), &maxima, &weights);
         let draws = draws.iter().flat_map(|draw| draw.as_ref().map_or([0.0; 2], encode));
         let draws = Tensor::from_slice(&draws.collect::<Vec<_>>());

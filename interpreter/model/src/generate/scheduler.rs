@@ -9,6 +9,9 @@
 //!
 //! All ranks of a model replica run the scheduler on the same draws and observations, so they form the same batches. A response's
 //! cache slot is its index; the prompts' slots follow.
+//!
+//! A *draw* is the sampling of one token. A response's *slice* is the part of it that this call samples: all of it,
+//! except in a partial rollout. Its *context* is all its tokens after the prompt, including an environment's replies.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -87,7 +90,7 @@ struct ResponseState {
     logp: Vec<f32>,
     finished: bool,
     /// The start of its current turn in `tokens`.
-    turn: usize,
+    turn_start: usize,
     limits: TurnLimits,
     /// All tokens after the prompt, environment replies included.
     context: Vec<u32>,
@@ -175,7 +178,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             self.poll_environment()?;
             self.start_prefilled()?;
 
-            if self.launch()? && self.in_flight.len() < self.backend.limits().in_flight {
+            // Fill the pipeline before waiting for its oldest batch.
+            let has_launched = self.launch()?;
+            if has_launched && self.in_flight.len() < self.backend.limits().in_flight {
                 continue;
             }
             if let Some((batch, draws)) = self.receive_batch()? {
@@ -193,6 +198,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
         let mut generated = Generated { complete: self.progress.done == self.progress.rows, ..Generated::default() };
         for mut sequence in self.sequences {
+            // Return only the tokens of this call, which are those with a log-probability.
             sequence.tokens.drain(..sequence.tokens.len() - sequence.logp.len());
             generated.responses.push(sequence.tokens);
             generated.logp.extend(sequence.logp);
@@ -218,7 +224,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             let response = self.opened;
             let slice = request.slice(response);
             self.sequences[response].tokens = slice.prefix.to_vec();
-            self.sequences[response].turn = slice.given;
+            self.sequences[response].turn_start = slice.given;
             match &mut self.environment {
                 _ if slice.budget() == 0 => {
                     self.skipped += 1;
@@ -254,13 +260,18 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 self.progress.cached.grow(0, candidate.prompt_tokens);
             }
             self.block_manager.admit(&candidate);
-            while self.block_manager.is_overfull() && self.evict_prompt() {}
+            while self.block_manager.is_overfull()
+                && let Some(idle) = self.block_manager.idle_prompt()
+            {
+                self.release_prompt(idle);
+            }
 
             let sequence = &mut self.sequences[response];
             sequence.chunks.clear();
             sequence.add_chunks(0, &self.backend.limits());
             sequence.is_pinned = true;
-            self.awaiting_prompt.extend(self.waiting.pop_first());
+            self.waiting.remove(&response);
+            self.awaiting_prompt.push(response);
         }
     }
 
@@ -288,8 +299,12 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 Some(victim) => {
                     self.release(victim);
                     // A victim that waits for its environment is queued when the reply arrives.
-                    self.waiting.extend(self.ready.take(&victim));
+                    let was_ready = self.ready.remove(&victim);
+                    if was_ready {
+                        self.waiting.insert(victim);
+                    }
                 }
+                // A response that runs alone may exceed the capacity.
                 None if self.block_manager.running() == 1 => break,
                 None => return false,
             }
@@ -308,7 +323,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
     fn release_prompt(&mut self, prompt: usize) {
         if self.block_manager.release_prompt(prompt) {
-            self.backend.release(self.progress.rows + prompt);
+            let slot = self.prompt_slot(prompt);
+            self.backend.release(slot);
             self.progress.cached.release(self.prompts[prompt].tokens.len());
             self.prompts[prompt].is_computed = false;
         }
@@ -357,7 +373,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 Observation::Prompt(tokens) => self.enqueue(response, tokens.into(), vec![]),
                 Observation::Resumed { prompt, context, turn } => {
                     self.release(response);
-                    self.sequences[response].turn = turn;
+                    self.sequences[response].turn_start = turn;
                     self.enqueue(response, prompt.into(), context);
                 }
                 Observation::Reply(tokens) => {
@@ -369,7 +385,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                         .extend(self.prompts[sequence.prompt].tokens.len() + sequence.context.len(), &tokens);
                     sequence.context.extend(tokens);
                     sequence.add_chunks(last_sampled, &self.backend.limits());
-                    sequence.turn = sequence.tokens.len();
+                    sequence.turn_start = sequence.tokens.len();
 
                     if self.block_manager.is_running(response) {
                         self.ready.insert(response);
@@ -443,7 +459,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             if !prompt.first_draws.is_empty() {
                 self.progress.recomputed += prompt.tokens.len();
             }
-            prompts.push((self.progress.rows + id, prompt.tokens.clone()));
+            prompts.push((self.prompt_slot(*id), prompt.tokens.clone()));
             let responses = prompt.group * group_size..(prompt.group + 1) * group_size;
             draws.extend(responses.map(|response| self.call.draw_request(row, response, 0)));
         }
@@ -524,7 +540,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 sequence.is_pinned = true;
                 let drawn = sequence.tokens.len();
                 step.draws.push(self.call.draw_request(step.tokens.len() - 1, response, drawn));
-                // All repetitions ban the same tokens.
+                // All repetitions ban the same tokens, so they must stop at `min_tokens`, where EOS becomes allowed.
                 let until_min_tokens = request.sampling.min_tokens.checked_sub(drawn).filter(|n| *n > 0);
                 step.repeats = step.repeats.min(left).min(until_min_tokens.unwrap_or(left));
                 drawing.extend(self.ready.take(&response));
@@ -534,12 +550,13 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         if step.tokens.is_empty() {
             return Ok(None);
         }
+        // A step can be repeated only if every row samples its own next input.
         if step.draws.len() < step.tokens.len() {
             step.repeats = 1;
         }
 
         let repeats = step.repeats;
-        let log = self.routing.as_mut().filter(|_| !drawing.is_empty());
+        let log = if drawing.is_empty() { None } else { self.routing.as_mut() };
         let mut selected = vec![];
         let draws = self.backend.step(&step, log.is_some().then_some(&mut selected))?;
         if let Some(log) = log {
@@ -549,8 +566,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok(Some((Batch::Step { drawing, repeats }, draws)))
     }
 
-    /// The number of responses that the batches in flight divide among them. Episodes that wait for a reply do not count: the
-    /// others would fit into fewer batches than a pipeline has stages.
+    /// The number of responses that are ready or in a step, which `step` divides evenly over the pipeline's batches.
+    /// Episodes that wait for a reply are left out. Counting them would make the batches too large and too few to keep
+    /// every stage busy.
     fn decoding_count(&self) -> usize {
         let in_steps = self.in_flight.iter().map(|(batch, _)| match batch {
             Batch::Step { drawing, .. } => drawing.len(),
@@ -559,10 +577,15 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.ready.len() + in_steps.sum::<usize>()
     }
 
+    /// The cache slot of a prompt. The prompts' slots follow those of all responses.
+    fn prompt_slot(&self, prompt: usize) -> usize {
+        self.progress.rows + prompt
+    }
+
     /// The prompt of a response in the KV cache.
     fn prompt_of(&self, response: usize) -> Prefix {
         let prompt = self.sequences[response].prompt;
-        Prefix { slot: self.progress.rows + prompt, len: self.prompts[prompt].tokens.len() }
+        Prefix { slot: self.prompt_slot(prompt), len: self.prompts[prompt].tokens.len() }
     }
 
     /// Waits for the oldest batch in flight; returns it with its draws on every stage.
@@ -597,7 +620,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let max_tokens = request.sampling.max_tokens;
         let spread =
             max_tokens.saturating_sub(min_tokens) as f64 * request.stream(response).uniform(response as u64, 0, 0);
-        let ends = sequence.tokens.len() - sequence.turn >= min_tokens + spread as usize;
+        let ends = sequence.tokens.len() - sequence.turn_start >= min_tokens + spread as usize;
 
         let eos = self.call.tokenizer.eos;
         let prompt = &self.prompts[sequence.prompt].tokens;
@@ -649,8 +672,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             let sampling = self.call.request.sampling;
             let given = self.call.request.slice(response).given;
             sequence.finished =
-                tokenizer.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn, given);
-            let is_last = sequence.finished || self.left(response) == 0;
+                tokenizer.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn_start, given);
+            let is_last = sequence.finished || self.left_in_turn(response) == 0;
             (self.call.on_token)(NewToken { response, tokens: &self.sequences[response].tokens, is_last });
 
             if is_last {
@@ -678,23 +701,23 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     }
 
     /// Tokens that a response may still sample in this turn.
-    fn left(&self, response: usize) -> usize {
-        let ResponseState { tokens, turn, limits, .. } = &self.sequences[response];
+    fn left_in_turn(&self, response: usize) -> usize {
+        let ResponseState { tokens, turn_start, limits, .. } = &self.sequences[response];
         let allowed = self.call.request.sampling.max_tokens - tokens.len();
-        allowed.min(self.free_positions(response)).min(limits.left(tokens.len() - turn))
+        allowed.min(self.free_positions(response)).min(limits.left(tokens.len() - turn_start))
     }
 
     fn left_in_slice(&self, response: usize) -> usize {
-        self.left(response).min(self.call.request.slice(response).end - self.sequences[response].tokens.len())
+        self.left_in_turn(response).min(self.call.request.slice(response).end - self.sequences[response].tokens.len())
     }
 
     fn end_turn(&mut self, response: usize) {
-        let room = (self.left(response) > 0).then(|| self.free_positions(response) - 1);
+        let room = (self.left_in_turn(response) > 0).then(|| self.free_positions(response) - 1);
         let Some(environment) = &mut self.environment else {
             return self.end(response);
         };
         let sequence = &self.sequences[response];
-        let turn = Turn { tokens: &sequence.tokens[sequence.turn..], finished: sequence.finished, room };
+        let turn = Turn { tokens: &sequence.tokens[sequence.turn_start..], finished: sequence.finished, room };
         environment.step(response, turn);
     }
 
@@ -766,12 +789,17 @@ impl ResponseState {
 
 impl CacheUsage {
     fn grow(&mut self, before: usize, more: usize) {
-        self.sequences += usize::from(before == 0);
+        if before == 0 {
+            self.sequences += 1;
+        }
         self.tokens += more;
     }
 
     fn release(&mut self, tokens: usize) {
-        self.sequences -= usize::from(tokens > 0);
+        let was_cached = tokens > 0;
+        if was_cached {
+            self.sequences -= 1;
+        }
         self.tokens -= tokens;
     }
 }

@@ -6,7 +6,8 @@ use std::sync::{Mutex, PoisonError};
 /// Bytes of a block. This is part of format 5.
 pub const BLOCK_BYTES: usize = 1 << 20;
 
-/// A tensor's checksums, and the block that was verified last: a slice of columns is read row by row.
+/// A reader that verifies a tensor's blocks against their checksums. It caches the last block, because a range of
+/// columns is read row by row, and consecutive rows mostly lie in the same block.
 pub struct VerifiedBlocks {
     checksums: Vec<u32>,
     tensor_bytes: usize,

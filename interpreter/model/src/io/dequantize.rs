@@ -52,7 +52,7 @@ pub(crate) struct Dequantizer {
     matrix: [i64; 2],
     /// Rows and columns that share a scale.
     block: [i64; 2],
-    /// Scales from one matrix to the next; 0 where all share theirs.
+    /// The number of scales per matrix of the stack, or 0 if all matrices share the same scales.
     stride: i64,
 }
 
@@ -64,6 +64,8 @@ impl Dequantizer {
         // A per-tensor scale may be a scalar, and per-channel or per-expert scales a vector.
         grid.resize(grid.len().max(shape.len()), 1);
 
+        // The block size that divides an axis of `len` elements into `count` blocks: the configured size, the entire
+        // axis, or 1.
         let block_along = |len: i64, count: i64, block: usize| {
             let sizes = [block as i64, len.max(1), 1];
             sizes.into_iter().find(|size| (len + size - 1) / size == count)
@@ -71,10 +73,12 @@ impl Dequantizer {
         let layout = || {
             let (stack, &[rows, columns]) = shape.split_last_chunk()?;
             let (grid_stack, &[grid_rows, grid_columns]) = grid.split_last_chunk()?;
-            let stride = match grid_stack {
-                _ if grid_stack == stack => grid_rows * grid_columns,
-                _ if grid_stack.iter().all(|len| *len == 1) => 0,
-                _ => return None,
+            let stride = if grid_stack == stack {
+                grid_rows * grid_columns
+            } else if grid_stack.iter().all(|len| *len == 1) {
+                0
+            } else {
+                return None;
             };
             let block = [block_along(rows, grid_rows, block[0])?, block_along(columns, grid_columns, block[1])?];
             Some(([rows, columns], block, stride))
@@ -173,8 +177,8 @@ impl Dequantizer {
 
     /// Reads the scales of some blocks of a matrix, row-major. A scale of one byte is an E8M0 exponent with bias 127.
     fn read_scales(&self, matrix: i64, blocks: &Rectangle) -> Result<Vec<f32>> {
-        let pitch = Rectangle::whole(&self.matrix).in_blocks(self.block).columns.end;
-        let read = |kind| self.scales.rectangle(kind, (matrix * self.stride, pitch), blocks);
+        let scales_per_row = Rectangle::whole(&self.matrix).in_blocks(self.block).columns.end;
+        let read = |kind| self.scales.rectangle(kind, (matrix * self.stride, scales_per_row), blocks);
         let scales = match self.scales.dtype() {
             Stored::U8 | Stored::F8_E8M0 => (read(Kind::Uint8)?.to_kind(Kind::Double) - 127).exp2(),
             _ => read(self.scales.float_kind()?)?,

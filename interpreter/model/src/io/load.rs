@@ -1,4 +1,7 @@
 //! Loading a checkpoint: maps its tensors to parameters and reads a rank's shard of each.
+//!
+//! A *whole* parameter or configuration is the unsharded one. A *stack* is a tensor that holds the matrices of all
+//! experts of a layer, each of which is a parameter of its own in the model.
 
 mod leftovers;
 mod untrained;
@@ -91,7 +94,7 @@ impl Location {
     }
 
     fn stack<'p>(&self, parameter: &'p Parameter) -> Option<&'p StackEntry> {
-        parameter.stack.as_ref().filter(|_| self.is_stacked)
+        if self.is_stacked { parameter.stack.as_ref() } else { None }
     }
 
     /// Whether stacked experts are stored `[experts, in, out]`, as Qwen3-VL's are. As in transformers, the shape tells.
@@ -171,7 +174,10 @@ impl Checkpoint {
     pub fn merge_loss(&self, dtype: Dtype, part: &ModelPart) -> Result<Option<f64>> {
         let base = part.base;
         let rounds = (dtype == Dtype::Bf16 && part.rounding == Rounding::Nearest) || base == BaseFormat::Nf4;
-        let Some(peft) = self.peft.as_ref().filter(|_| self.merges && rounds) else {
+        if !rounds {
+            return Ok(None);
+        }
+        let Some(peft) = self.adapter_to_merge() else {
             return Ok(None);
         };
 
@@ -334,9 +340,13 @@ impl Checkpoint {
         })
     }
 
+    fn adapter_to_merge(&self) -> Option<&PeftAdapter> {
+        if self.merges { self.peft.as_ref() } else { None }
+    }
+
     /// Reads a whole parameter with the adapter merged.
     fn parameter(&self, parameter: &Parameter, format: Format) -> Result<Option<Tensor>> {
-        match (self.base_parameter(parameter, format)?, self.peft.as_ref().filter(|_| self.merges)) {
+        match (self.base_parameter(parameter, format)?, self.adapter_to_merge()) {
             (Some(stored), Some(peft)) => {
                 let merged = peft.merged(parameter, stored, format.dtype)?;
                 Ok(Some(self.narrowed(parameter, merged, format)))
@@ -359,7 +369,8 @@ impl Checkpoint {
             (None, None) => return Ok(None),
         };
 
-        // An NF4 model quantizes the stored values itself.
+        // A QLoRA adapter was trained on weights rounded to NF4, so they are rounded here too. The exception is an
+        // unmerged NF4 model, which quantizes the stored values itself.
         if self.is_on_nf4() && (self.merges || format.base == BaseFormat::Full) {
             stored = self.rounded_as(BaseFormat::Nf4, parameter, stored, format.dtype);
         }
@@ -391,6 +402,8 @@ impl Checkpoint {
         let index = location.stack(parameter).map_or(0, |stack| stack.index);
 
         if location.is_transposed(parameter) {
+            // The tensor is `[experts, in, out]`, so the wanted rows are columns of one expert's matrix. `first_output`
+            // counts the output features of all parameters before this one in the stack.
             let outputs = location.tensor.shape()[2];
             let first_output = index as i64 * whole[0];
             let columns = first_output % outputs + wanted.rows.start..first_output % outputs + wanted.rows.end;
@@ -435,6 +448,7 @@ impl Checkpoint {
         })
     }
 
+    /// Sorts the checkpoint's tensors into `locations`, `others` and `skipped`. Fails for an unknown tensor.
     fn locate_parameters(&mut self) -> Result<()> {
         let names = self.config.family.names;
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
@@ -565,8 +579,9 @@ impl Model {
     }
 }
 
-/// A tensor's name in the family's class: without wrapper segments, and with the `body` prefix, which checkpoints of the bare body
-/// omit and some others repeat.
+/// The canonical name of a stored tensor, or `None` if `is_known` accepts no candidate. Wrapper segments are removed,
+/// and the `body` prefix is added or removed if needed: with the body `model.`, both `_orig_mod.norm.weight` and
+/// `model.model.norm.weight` become `model.norm.weight`.
 pub(crate) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool) -> Option<String> {
     let parts = name.split('.').filter(|part| !WRAPPERS.contains(part));
     let plain = parts.collect::<Vec<_>>().join(".");

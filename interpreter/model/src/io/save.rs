@@ -24,7 +24,9 @@ pub(super) fn write_with_metadata(
     metadata: &[(&str, &str)],
     tensors: Vec<(String, LazyTensor)>,
 ) -> Result<()> {
+    // The serializer cannot return the error of a lazy tensor, so it is kept here and takes precedence at the end.
     let failure = OnceCell::new();
+    // Without a directory, every tensor is still materialized, but nothing is written.
     let Some(dir) = dir else {
         for (_, tensor) in tensors {
             let failure = &failure;

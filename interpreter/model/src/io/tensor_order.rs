@@ -34,7 +34,7 @@ pub(crate) fn read_rectangle(
     wanted: &Rectangle,
     read_stored: impl Fn(i64, &Rectangle) -> Result<Tensor>,
 ) -> Result<Tensor> {
-    let [height, pitch] = Rectangle::whole(shape).shape();
+    let [height, width] = Rectangle::whole(shape).shape();
     let wanted_rows = &wanted.rows;
     let wanted_columns = &wanted.columns;
 
@@ -48,17 +48,20 @@ pub(crate) fn read_rectangle(
             // A block is one head's rows of Q, K or V. The decoder orders blocks `[3, heads]`, the file `[heads, 3]`.
             let head_dim = height / (3 * heads);
             let read = |block: i64| {
-                let shift = (block % heads * 3 + block / heads - block) * head_dim;
+                let head = block % heads;
+                let projection = block / heads;
+                let stored_block = head * 3 + projection;
+                let shift = (stored_block - block) * head_dim;
                 let start = wanted_rows.start.max(block * head_dim);
                 let end = wanted_rows.end.min((block + 1) * head_dim);
                 let rows = start + shift..end + shift;
                 let columns = wanted_columns.clone();
-                read_stored(pitch, &Rectangle { rows, columns })
+                read_stored(width, &Rectangle { rows, columns })
             };
             let blocks = (wanted_rows.start / head_dim..(wanted_rows.end + head_dim - 1) / head_dim).map(read);
             Ok(Tensor::f_cat(&blocks.collect::<Result<Vec<_>>>()?, 0)?)
         }
-        _ => read_stored(pitch, wanted),
+        _ => read_stored(width, wanted),
     }
 }
 

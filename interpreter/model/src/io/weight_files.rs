@@ -223,10 +223,13 @@ impl Model {
     }
 }
 
-/// Splits tensors of these sizes into consecutive runs of about equal size, so that the writers have equal work.
+/// Divides tensors of these sizes, in order, into files of about equal size, and returns the number of tensors in each.
+/// It aims at a multiple of the number of writers, so that all have equal work.
 fn tensors_per_file(sizes: &[u64], writers: u64) -> Vec<usize> {
     let total = sizes.iter().sum::<u64>().max(1);
-    let writers = writers.min((total / USUAL_FILE).max(FEW_FILES)).min(total / SMALLEST_FILE).max(1);
+    // Some writers stay idle if the files would otherwise be too small.
+    let max_writers = (total / USUAL_FILE).max(FEW_FILES).min(total / SMALLEST_FILE);
+    let writers = writers.min(max_writers).max(1);
     let files = total.div_ceil(LARGEST_FILE).next_multiple_of(writers);
 
     let mut counts = vec![];

@@ -1,5 +1,10 @@
 //! LoRA on a model shard: the low-rank terms that passes add to the frozen base, the reduction of their gradients to the adapters,
 //! and merging.
+//!
+//! The adapters exist in two forms. The *master* copy has the A and B of every module of the unsharded model, and the
+//! optimizer updates it. The *working* copy has one *term*, a pair of A and B, for each adapted matrix of this shard,
+//! and passes compute with it. A *link* pairs a submatrix of the master with its place in the working copy: weights are
+//! copied along the links, and gradients are copied back. A *table* is the embedding or the LM head.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -102,6 +107,7 @@ impl LocalAdapters {
         for (param, slot) in params.filter(|(param, _)| param.role == Role::Linear) {
             let stacked = param.stacked() as i64;
             let row = |p: &Parameter| (p.slot.offset - slot.offset) / slot.shape[1];
+            // The adapted modules of each expert. A matrix outside an MoE counts as one expert.
             let mut experts = vec![vec![]; stacked as usize];
             for parameter in layout.within(slot) {
                 if let Some(target) = targets.get(&parameter.name) {
@@ -110,14 +116,15 @@ impl LocalAdapters {
                 }
             }
 
-            let ranks = map.rank * experts.iter().map(Vec::len).max().unwrap_or(0) as i64;
-            if ranks == 0 {
+            let term_rank = map.rank * experts.iter().map(Vec::len).max().unwrap_or(0) as i64;
+            if term_rank == 0 {
                 continue;
             }
-            let term = [[stacked * ranks, slot.shape[1]], [slot.shape[0], ranks]].map(|shape| cursor.slot(&shape));
+            let term =
+                [[stacked * term_rank, slot.shape[1]], [slot.shape[0], term_rank]].map(|shape| cursor.slot(&shape));
             for (expert, modules) in (0..).zip(experts) {
                 for (position, (parameter, target)) in (0..).zip(modules) {
-                    let first = expert * ranks + position * map.rank;
+                    let first = expert * term_rank + position * map.rank;
                     let corner = [row(parameter), position * map.rank];
                     links.extend(module_links(map, (parameter, target), &term, first, corner));
                 }
@@ -141,6 +148,8 @@ impl LocalAdapters {
         });
 
         let working = Tensor::zeros([cursor.0], (model.flat.kind(), model.device()));
+        // Trained token rows are a term too: A holds the change of each row, and B is a fixed one-hot matrix that adds
+        // it to its token.
         for parameter in map.token_rows().filter_map(|(table, _)| table.parameter(layout)) {
             let selector = terms[&parameter.slot.offset][1].view(&working);
             for (index, row) in map.local_tokens(parameter) {
@@ -369,8 +378,11 @@ impl Model {
         Some((offset, tensor.reshape([-1]).narrow(0, range.start, length(&range))))
     }
 
-    /// This rank's shard of a parameter, with its adapter merged and not yet rounded: its offset in a plain [`Model::flat`], and
-    /// its values. With an NF4 base they are valid until the next call. A table is already rounded, to save memory.
+    /// This rank's shard of a parameter with its adapter merged. Returns the offset that it would have in the
+    /// [`Model::flat`] of a model without adapters or NF4, and its values.
+    ///
+    /// The values are not yet rounded to the model's dtype, except those of a table, to save memory. With an NF4 base
+    /// they are valid only until the next call.
     pub(crate) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (range, _) = self.zero_shards.piece(&parameter.slot)?;
         let (offset, base) = self.base_piece(parameter)?;

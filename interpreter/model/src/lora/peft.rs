@@ -36,7 +36,7 @@ pub(crate) struct PeftAdapter {
     /// The adapted modules, by their names in the model.
     low_rank: BTreeMap<String, LowRank>,
     /// Tensors that replace a parameter (`modules_to_save`), by the parameter's name.
-    whole: BTreeMap<String, RawTensor>,
+    replacements: BTreeMap<String, RawTensor>,
     /// Tensors that replace rows of a table, with the token of each row, by the parameter's name.
     rows: BTreeMap<String, (RawTensor, Vec<u32>)>,
     /// Whether the head is tied to the embedding, and changes with it.
@@ -85,7 +85,7 @@ impl PeftAdapter {
             adapter,
             cached_factors: RefCell::default(),
             low_rank: BTreeMap::new(),
-            whole: BTreeMap::new(),
+            replacements: BTreeMap::new(),
             rows: BTreeMap::new(),
             is_tied: false,
             path,
@@ -118,7 +118,7 @@ impl PeftAdapter {
             self.low_rank.remove(names.head);
         }
         if self.is_tied && self.replaces(&embed) {
-            self.whole.remove(&head);
+            self.replacements.remove(&head);
         }
     }
 
@@ -126,7 +126,7 @@ impl PeftAdapter {
     pub(crate) fn remove_lm_head(&mut self, config: &Config) {
         let head = config.family.names.head;
         self.low_rank.remove(head);
-        self.whole.remove(&format!("{head}.weight"));
+        self.replacements.remove(&format!("{head}.weight"));
         self.rows.remove(&format!("{head}.weight"));
     }
 
@@ -157,7 +157,8 @@ impl PeftAdapter {
         unfilled
     }
 
-    /// Fails for a non-zero adapter outside the decoder, which the saved model would lack. Training on text leaves it at zero.
+    /// Fails if an adapter's tensor outside the decoder, such as in a vision tower, changes the model: the saved model
+    /// would lack that change. Training on text leaves such a B at zero, and A then has no effect.
     fn expect_zero(&self, tensor: &RawTensor) -> Result<()> {
         let name = &tensor.name;
         if name.contains(".lora_A.") || tensor.whole()?.count_nonzero(None).int64_value(&[]) == 0 {
@@ -166,6 +167,8 @@ impl PeftAdapter {
         Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
     }
 
+    /// Classifies a tensor of the file by its name, and records it: as trained token rows, as the replacement of a
+    /// parameter, or as a part of a module's LoRA (A, B, bias or DoRA magnitudes).
     fn add_tensor(&mut self, tensor: RawTensor, config: &Config, is_known: &dyn Fn(&str) -> bool) -> Result<()> {
         let name = &tensor.name;
         let wrapped = name.strip_prefix(PREFIX).unwrap_or(name);
@@ -184,7 +187,7 @@ impl PeftAdapter {
             return self.add_rows(canonical_name(&format!("{module}.weight")), module, &tensor, config);
         }
         let Some((module, part)) = plain.split_once(".lora_") else {
-            return match self.whole.insert(canonical_name(&plain), tensor.clone()) {
+            return match self.replacements.insert(canonical_name(&plain), tensor.clone()) {
                 Some(other) if !other.is_same(&tensor)? => {
                     Err(self.unreadable(format!("has different values in `{}` and `{name}`", other.name)))
                 }
@@ -258,7 +261,7 @@ impl PeftAdapter {
 
     /// Whether the adapter replaces a parameter.
     pub(crate) fn replaces(&self, parameter: &str) -> bool {
-        self.whole.contains_key(parameter)
+        self.replacements.contains_key(parameter)
     }
 
     /// Whether the adapter unties embedding and head.
@@ -273,7 +276,7 @@ impl PeftAdapter {
         let weights = self.low_rank.keys().map(|module| format!("{module}.weight"));
         let with_bias = self.low_rank.iter().filter(|(_, change)| change.bias.is_some());
         let biases = with_bias.map(|(module, _)| format!("{module}.bias"));
-        let changed = weights.chain(biases).chain(self.whole.keys().chain(self.rows.keys()).cloned());
+        let changed = weights.chain(biases).chain(self.replacements.keys().chain(self.rows.keys()).cloned());
 
         let model_names = parameter_names(layout);
         for name in changed {
@@ -302,7 +305,7 @@ impl PeftAdapter {
     /// Reads the tensor that replaces a parameter, whole and in the decoder's layout.
     pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
         let read = |tensor: &RawTensor| tensor.read(&parameter.form.shape(&parameter.extent.whole));
-        let stored = self.whole.get(&parameter.name).map(read).transpose()?;
+        let stored = self.replacements.get(&parameter.name).map(read).transpose()?;
         Ok(stored.map(|stored| from_stored(parameter.form, &stored)))
     }
 
@@ -354,7 +357,8 @@ impl PeftAdapter {
         Ok(sum * (magnitudes.unsqueeze(1) / row_norms))
     }
 
-    /// Copies this adapter into `adapters`, whose B are 0. Its factors take the first ranks; the other ranks are unchanged.
+    /// Copies this adapter into the newly initialized `adapters`, whose B are 0. If this adapter has a lower LoRA rank,
+    /// it fills the first rows of A and the first columns of B, and the rest keep their initial values.
     pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
         let Adapters { map, flat } = adapters;
         for (table, slot) in map.token_rows() {
@@ -374,7 +378,8 @@ impl PeftAdapter {
             };
 
             let [a, b] = self.factors(module, change, parameter)?;
-            // The B of a stacked matrix has zero columns for its neighbour's ranks.
+            // Matrices that are stacked in one tensor share A and B. Columns of B that belong to another matrix are
+            // zero here, and are left out.
             let used_ranks = b.ne(0.0).any_dim(0, false).nonzero().view(-1);
             let rank = used_ranks.size()[0];
             match targets.get(parameter.name.as_str()) {

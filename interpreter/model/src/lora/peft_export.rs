@@ -54,7 +54,7 @@ impl Adapters {
         let modules = targets.modules.iter().map(|target| (target.module.clone(), *target));
         for (module, target) in modules.chain(routers) {
             let b = target.b.view(&self.flat);
-            // B's rows are W's; a W that is stored transposed has the same A and B.
+            // The rows of B are reordered like those of the weight W. Storing W transposed does not change A or B.
             let b = match target.form {
                 Form::Transposed => b,
                 form => to_stored(form, &b),
@@ -65,11 +65,9 @@ impl Adapters {
         }
 
         for (&(layer, index), stack) in &targets.stacks {
-            let module = if targets.stacks.contains_key(&(layer, index + 1)) {
-                format!("{layer}{EXPERTS}.{INNER}")
-            } else {
-                format!("{layer}{EXPERTS}")
-            };
+            // PEFT wraps the experts' module once per adapted parameter, so the earlier of two is in the inner wrapper.
+            let is_inner = targets.stacks.contains_key(&(layer, index + 1));
+            let module = if is_inner { format!("{layer}{EXPERTS}.{INNER}") } else { format!("{layer}{EXPERTS}") };
             let [a, b] = self.stacked(stack, STACKED[index].1.len() as i64);
             tensors.push((tensor_name(&module, "lora_A."), a));
             tensors.push((tensor_name(&module, "lora_B."), b));
@@ -203,8 +201,9 @@ impl AdapterMap {
         })
     }
 
-    /// Whether PEFT converts these experts and routers from modules. It needs their last names as targets, and gate and up
-    /// projections together.
+    /// Whether the adapted experts and routers can be written as ordinary modules, which PEFT converts to stacked
+    /// parameters when it loads them. For that, `target_modules` must list each by the last segment of its name, such
+    /// as `up_proj`, and must list both or neither of the gate and up projections.
     fn peft_converts(&self) -> bool {
         let Some(names) = &self.whole.family.names.experts else {
             return true;
@@ -297,7 +296,9 @@ impl AdapterMap {
         if !parameters.is_empty() {
             config["target_parameters"] = parameters.into();
         }
-        if targets.stacks.keys().any(|(_, index)| *index == 0) {
+        // The first kind of stack holds the gate and the up projection, so its factors have twice the rank.
+        let has_gate_up_stack = targets.stacks.keys().any(|(_, index)| *index == 0);
+        if has_gate_up_stack {
             let gate_up = format!("experts.{}", STACKED[0].0);
             config["rank_pattern"] = json!({ &gate_up: 2 * self.rank });
             config["alpha_pattern"] = json!({ &gate_up: 2.0 * self.lora.alpha });

@@ -1,7 +1,8 @@
 //! LoRA on the embedding and the LM head: low-rank factors, or whole rows of chosen tokens.
 //!
-//! Passes see both as a term B·A beside the frozen table, so no table is copied. For rows, A holds their change from the base, and B
-//! is a constant that has a 1 for each token.
+//! These two matrices have a row per token, and are called *tables*. Passes apply either kind of update as a term B·A
+//! that is added to the frozen table, so no table is copied. For trained rows, A holds each row's difference from the
+//! base, and B is a constant one-hot matrix that assigns it to its token.
 
 use rlhf_checkpoint::composite::module_name;
 use rlhf_checkpoint::targets::{Table, Targets};

@@ -24,7 +24,8 @@ pub(crate) struct EmbeddingLookup {
     positions: Option<Tensor>,
     /// The image tokens among this rank's rows of the residual, if this pipeline stage needs their features.
     image_rows: Option<Tensor>,
-    /// See [`Model::image_features`].
+    /// The vision tower's outputs. Entry 0 replaces the embeddings of the image tokens, and entry `i + 1` is added
+    /// after local layer `i`.
     image_features: Vec<Tensor>,
 }
 
@@ -47,7 +48,7 @@ impl EmbeddingLookup {
             },
             tokens,
             positions: (model.config.encoding == Positions::Learned).then(positions),
-            image_rows: image_features.first().map(|_| Tensor::from_slice(&image_rows).to_device(model.device())),
+            image_rows: (!image_features.is_empty()).then(|| Tensor::from_slice(&image_rows).to_device(model.device())),
             image_features,
         }
     }
@@ -93,6 +94,7 @@ impl EmbeddingLookup {
             return;
         }
 
+        // Image features have replaced the embeddings in their rows, so no gradient flows from there.
         let d_text = self.image_rows.as_ref().map(|rows| d_x.index_fill(0, rows, 0));
         let mut d_x = tp.gather(d_text.as_ref().unwrap_or(d_x));
         if let Some(scale) = model.embed_scale() {

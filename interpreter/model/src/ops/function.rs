@@ -63,7 +63,9 @@ pub(crate) fn backward(function: Function, inputs: &[Tensor], params: &[Tensor],
         let leaves: Vec<Tensor> = chunk[..inputs.len()].iter().map(leaf).chain(params).collect();
         let gradients = tch::with_grad(|| {
             let output = apply(function, &leaves[..inputs.len()], &leaves[inputs.len()..]);
-            let projection = (&output * &chunk[inputs.len()]).sum(output.kind());
+            // Differentiating the scalar Σ output · d_output gives the vector-Jacobian product.
+            let d_output = &chunk[inputs.len()];
+            let projection = (&output * d_output).sum(output.kind());
             Tensor::run_backward(&[projection], &leaves, false, false)
         });
         for (parts, gradient) in parts.iter_mut().zip(gradients) {
@@ -71,6 +73,7 @@ pub(crate) fn backward(function: Function, inputs: &[Tensor], params: &[Tensor],
         }
     }
 
+    // The chunks' gradients are summed for a parameter, and concatenated for an input.
     let d_params = parts.split_off(inputs.len()).into_iter();
     let d_params = d_params.filter_map(|parts| parts.into_iter().reduce(|a, b| a + b));
     parts.into_iter().map(concatenated).chain(d_params).collect()

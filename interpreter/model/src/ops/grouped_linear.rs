@@ -1,6 +1,9 @@
 //! The linear layers of an MoE's local experts as grouped GEMMs, dense or NF4, with LoRA terms and their gradients.
 //!
-//! A bias is treated as a matrix with one input, which is 1, so it needs no op of its own to find each row's expert.
+//! A token has one row, called a *copy*, for each of its `k` selected experts, and the rows are sorted by expert.
+//!
+//! A bias is treated as a weight matrix whose only input feature is the constant 1. The same grouped GEMM then adds the
+//! right expert's bias to each row.
 
 use std::ops::Range;
 
@@ -48,8 +51,9 @@ impl<'w> GroupedLinear<'w> {
         }
     }
 
-    /// The dot product of each copy's output with its row of `d_y`, `[tokens, k]`, without computing the outputs. `d_x` is
-    /// [`GroupedLinear::backward_input`] of `d_y`.
+    /// The dot product of each copy's output with its row of `d_y`, `[tokens, k]`, which is the gradient of its routing
+    /// weight. It needs no outputs, because (x Wᵀ) · d_y = x · d_x, where `d_x` is [`GroupedLinear::backward_input`] of
+    /// `d_y`.
     pub fn output_dots(&self, x: &Tensor, d_x: &Tensor, d_y: &Tensor) -> Tensor {
         let dots = |left: &Tensor, right: &Tensor| expect_kernel(self.dispatch.dots(left, right));
         match self.owned_bias() {
@@ -84,7 +88,10 @@ impl<'w> GroupedLinear<'w> {
 
     /// The bias as `[experts · outputs, 1]`, if this rank adds it.
     fn owned_bias(&self) -> Option<Tensor> {
-        let bias = self.op.bias.filter(|_| self.op.owns_bias)?;
+        if !self.op.owns_bias {
+            return None;
+        }
+        let bias = self.op.bias?;
         Some(self.params[bias].tensor().unsqueeze(1))
     }
 

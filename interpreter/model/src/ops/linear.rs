@@ -73,7 +73,8 @@ impl<'w> Linear<'w> {
 
     /// `x Wᵀ + b`, with the bias only on the rank that owns it.
     pub fn forward(&self, x: &Tensor) -> Tensor {
-        biased(self.product(x), self.bias().filter(|_| self.op.owns_bias))
+        let y = self.product(x);
+        if self.op.owns_bias { biased(y, self.bias()) } else { y }
     }
 
     /// `x Wᵀ + b` computed in f32 at least, for router logits.

@@ -88,8 +88,9 @@ impl LmHead<'_> {
         logits
     }
 
-    /// Accumulates the gradient of the weight or of its term, given that of [`LmHead::project`]. Adds the term's part of the
-    /// gradient of `hidden` to `d_hidden`.
+    /// The backward pass of [`LmHead::project`] for the vocabulary chunk at `start`. Accumulates into `grad` the
+    /// gradient of the weight, or of its LoRA term. `d_hidden` receives only the gradient through the LoRA term; the
+    /// caller adds the gradient through the weight.
     fn accumulate(&self, hidden: &Tensor, start: i64, d_logits: &Tensor, grad: &GradBuffer, d_hidden: &mut Tensor) {
         let chunk = |table: &Tensor| table.narrow(0, start, d_logits.size()[1]);
         match (grad, self.term) {
@@ -238,7 +239,9 @@ impl SoftmaxBuffer {
         let logits = self.logits(head, hidden, targets);
         let mut logp = logits.internal_log_softmax_out(&out, 1, false);
         if !head.is_alone() {
-            logp += head.log_mass(&(row_max(&logits) - row_max(&logp)));
+            // Since logp = logits − lse in every column, the rows' maxima give the log-sum-exp.
+            let shard_lse = row_max(&logits) - row_max(&logp);
+            logp += head.log_mass(&shard_lse);
         }
         logp
     }

@@ -2,7 +2,7 @@
 //!
 //! Tokens are permuted into expert order, one copy per selected expert, so each layer of the experts is one grouped GEMM. Every
 //! tensor-parallel rank routes all tokens and computes its local experts; the block's all-reduce sums the results. Where replicas
-//! divide the experts, it sends its part of the tokens to theirs instead.
+//! divide the experts, each rank instead sends its part of the tokens to the ranks that hold their experts.
 
 use rlhf_checkpoint::layers::{LinearOp, MlpOp, MoeOp};
 use rlhf_kernels::moe::{Dispatch, MoePath, Routes};
@@ -46,8 +46,8 @@ struct ExchangedExperts {
     /// The permutation that sorts this rank's token copies by expert.
     order: Dispatch,
     exchange: TokenExchange,
-    /// The rows of each received chunk, and the pass over them. With several rounds they are too many to keep, and are dispatched
-    /// again.
+    /// The rows of each received chunk, with the pass over them. `None` if they exceeded this group's capacity and came
+    /// in several rounds; the backward pass then sends them again.
     received: Option<Vec<(Tensor, LocalExperts)>>,
 }
 
@@ -73,6 +73,7 @@ pub(crate) fn forward(
     routes: Routes,
     replicas: Option<ExpertReplicas>,
 ) -> (Tensor, SavedMoe) {
+    // The shared expert is a closure so that it can run while tokens travel to other ranks.
     let mut shared = None;
     let mut run_shared = || {
         shared = op.shared.as_ref().map(|(expert, gate)| {
@@ -95,7 +96,8 @@ pub(crate) fn forward(
             let sum = experts.forward(op, params, x, Some(&routes.weights));
             // On a GPU `up` has rows for the experts of all ranks, since the host does not know how many are local. So it
             // is recomputed instead of saved.
-            if op.local.len() < op.router.experts {
+            let are_experts_sharded = op.local.len() < op.router.experts;
+            if are_experts_sharded {
                 experts.up = None;
             }
             run_shared();

@@ -176,7 +176,11 @@ impl RouterStats {
     /// The gradient of [`RouterStats::balance`] with respect to any token's probabilities, f64 `[experts]`; none without
     /// tokens. The counts have no gradient.
     pub(crate) fn gradient(&self) -> Option<Tensor> {
-        let counts = self.sums.as_ref().filter(|_| self.rows > 0.0)?.get(0);
+        let has_tokens = self.rows > 0.0;
+        if !has_tokens {
+            return None;
+        }
+        let counts = self.sums.as_ref()?.get(0);
         Some(&counts * (counts.numel() as f64 / (self.rows * self.rows)))
     }
 

@@ -83,6 +83,7 @@ impl AdamW {
             offload_buffers,
         };
 
+        // Zero the moments, and initialize the master weights from the model's.
         optimizer.update(model, |range, mut buffers| {
             for moment in &mut buffers.moments {
                 let _ = moment.zero_();
@@ -186,6 +187,7 @@ impl AdamW {
         let state = Vec::from_iter([&self.first, &self.second].into_iter().chain(&self.master));
         let change = |range: &UpdateRange, state: &[Tensor]| {
             let trained = model.trained().narrow(0, range.weights, range.len);
+            // The third state tensor, if any, is the master weights. The model then gets a rounded copy of them.
             let (weights, rounded) = match state.get(2) {
                 Some(master) => (master.shallow_clone(), Some(trained)),
                 None => (trained, None),

@@ -1,4 +1,7 @@
 //! Exponential moving average (EMA) of a model's weights, as `next anchor = lerp(…)` asks for.
+//!
+//! Under stochastic rounding, each f32 master weight includes a small fixed random *offset*, so that rounding it to the
+//! nearest bf16 number is unbiased: see [`Rounding`](crate::Rounding).
 
 use rlhf_kernels::cuda::{Out, Span, gpu};
 use rlhf_kernels::tiles::Tile;
@@ -67,7 +70,8 @@ impl Ema {
             let rounded = self.exact.as_ref().map(|_| narrow(model.flat()));
             Ema::lerp(exact, rounded, toward, rate);
         };
-        if model.has_offsets() == (target == EmaTarget::WithOffsets) {
+        let target_has_offsets = target == EmaTarget::WithOffsets;
+        if model.has_offsets() == target_has_offsets {
             return lerp(start, toward);
         }
 
@@ -75,7 +79,7 @@ impl Ema {
         for (start, toward) in (start..).step_by(bucket as usize).zip(toward.split(bucket, 0)) {
             let toward = toward.to_device_(model.device(), Kind::Float, false, true);
             match target {
-                // The working weights equal the masters without their offsets, in expectation.
+                // Rounding to bf16 removes the offsets in expectation.
                 EmaTarget::WithOffsets => lerp(start, &toward.to_kind(Kind::BFloat16)),
                 EmaTarget::Plain => {
                     model.offset_masters(start, &toward);

@@ -1,4 +1,8 @@
 //! Parameter buckets: the ranges of the flat buffer that replicas reduce, shard and gather in one collective.
+//!
+//! A position in the *parameter map* is an offset in the flat buffer as it would be without ZeRO. A
+//! [`Storage::Replicated`] buffer has exactly that layout. A [`Storage::Sharded`] buffer holds only this replica's
+//! shard of each layer's buckets, so its offsets differ.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -76,8 +76,9 @@ pub(crate) fn as_partial(groups: &ProcessGroups, local: Tensor, like: &Tensor) -
 }
 
 impl TokenExchange {
-    /// Plans the exchange of rows on `device`, given one past this rank's last row for each expert of the layer, i32 `[experts]`.
-    /// Collective over the expert-parallel group; the host waits for the device.
+    /// Plans the exchange of rows on `device`. This rank's rows are sorted by expert, and `ends`, i32 `[experts]`, has
+    /// the index at which each expert's rows end. Collective over the expert-parallel group; the host waits for the
+    /// device.
     pub fn new(replicas: ExpertReplicas, ends: &Tensor, device: Device) -> TokenExchange {
         let group = replicas.groups.experts.clone();
         let group_rank = group.group_rank();
@@ -87,7 +88,8 @@ impl TokenExchange {
         // `[members, experts + 1]`: the first row for each expert, then the number of rows.
         let bounds = |ends: Tensor| ends.to_kind(Kind::Int64).constant_pad_nd([1, 0]);
 
-        // The experts of the received rows follow from the table on the device: an upload would wait for the device again.
+        // `counts` has the number of rows from each member for each local expert. It is computed on the device, because
+        // uploading it from the host would synchronize a second time.
         let on_device = bounds(ends.to_device(device));
         let local_bounds = |first| on_device.narrow(1, group_rank as i64 * local_experts + first, local_experts);
         let counts = (local_bounds(1) - local_bounds(0)).reshape([-1]);
@@ -136,7 +138,7 @@ impl TokenExchange {
     }
 
     fn dispatch(&self, inputs: &[Tensor], chunk: usize) -> Vec<PendingTensor> {
-        let [sender_ranges, expert_ranges] = &self.places(chunk);
+        let [sender_ranges, expert_ranges] = &self.chunk_ranges(chunk);
         let begin = |rows| {
             let received = empty_rows(rows, expert_ranges.iter().map(length).sum());
             self.all_to_all(
@@ -151,13 +153,14 @@ impl TokenExchange {
         PendingTensor::new(self.group.begin_all_to_all(send, receive), receive.tensor.shallow_clone())
     }
 
-    /// Each member's rows of a chunk: among all rows that this rank sends, and within the chunk that it receives.
-    fn places(&self, chunk: usize) -> [Vec<Range<i64>>; 2] {
+    /// Two lists with one range of rows per member. The first has the rows of this rank's inputs that go to that member
+    /// in this chunk. The second has the rows of the received chunk that come from that member.
+    fn chunk_ranges(&self, chunk: usize) -> [Vec<Range<i64>>; 2] {
         let received = self.ranges(&self.receive_rows, chunk).map(|rows| length(&rows));
         [self.ranges(&self.send_rows, chunk).collect(), consecutive(received).collect()]
     }
 
-    /// A chunk's part of each member's rows, given their numbers.
+    /// The rows of each member that belong to a chunk, in a tensor where member `i` has `counts[i]` consecutive rows.
     fn ranges(&self, counts: &[i64], chunk: usize) -> impl Iterator<Item = Range<i64>> {
         consecutive(counts.iter().copied()).map(move |rows| {
             let within = part(length(&rows) as usize, self.chunks, chunk);
@@ -172,8 +175,9 @@ impl<const N: usize> RoundTrip<'_, N> {
         let exchange = self.exchange;
         let arriving = self.arriving.take().unwrap_or_else(|| exchange.dispatch(&self.buffers, chunk));
 
-        // Two undivided rounds at a time would exceed the capacity.
-        if exchange.chunks > exchange.rounds && chunk + 1 < exchange.chunks {
+        // Prefetch the next chunk, unless a chunk is an entire round: two rounds at a time would exceed the capacity.
+        let are_rounds_divided = exchange.chunks > exchange.rounds;
+        if are_rounds_divided && chunk + 1 < exchange.chunks {
             self.arriving = Some(exchange.dispatch(&self.buffers, chunk + 1));
         }
         arriving.into_iter().map(PendingTensor::wait).collect()
@@ -186,7 +190,7 @@ impl<const N: usize> RoundTrip<'_, N> {
             self.buffers.extend(results.iter().map(|rows| empty_rows(rows, exchange.send_rows.iter().sum())));
         }
 
-        let [sender_ranges, expert_ranges] = &exchange.places(chunk);
+        let [sender_ranges, expert_ranges] = &exchange.chunk_ranges(chunk);
         let returning = std::array::from_fn(|index| {
             let send = MemberRows { tensor: &results[index], ranges: expert_ranges };
             exchange.all_to_all(send, MemberRows { tensor: &self.buffers[index], ranges: sender_ranges })

@@ -153,8 +153,10 @@ impl Model {
         Rectangle::of_vector(own_rows(self.trained().size()[0], group_rank, count))
     }
 
-    /// The regions of a buffer that a replica with these `shards` updates.
+    /// The rectangles of parameters that a replica with these `shards` updates, each with its offset in `buffer`.
     fn regions(&self, shards: &ZeroShards, buffer: Buffer) -> Vec<Region> {
+        // Under ZeRO, optimizer state holds only the updated ranges, concatenated. Other buffers are laid out like the
+        // weights.
         let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero > 0;
         let spans = shards.updated(Storage::Replicated).into_iter().zip(shards.updated(shards.weights()));
 

@@ -126,7 +126,7 @@ impl ProcessGroups {
             &self.rows,
             &self.all,
         ] {
-            // Groups with the same members are one.
+            // Groups with the same members are the same group, and are checked once.
             if !compared.contains(&group.members()) && !group.agrees_on_collectives()? {
                 return Ok(Some(group.members()));
             }
@@ -198,7 +198,7 @@ fn warm_up_algorithms(group: &dyn Group, largest: i64, device: Device) -> rlhf_c
 
 /// The shard of `len` rows that belongs to `member` in a group of `count`.
 pub(crate) fn own_rows(len: i64, member: i64, count: i64) -> Range<i64> {
-    let part = largest(len, count);
+    let part = max_shard_rows(len, count);
     (member * part).min(len)..((member + 1) * part).min(len)
 }
 
@@ -252,7 +252,7 @@ type Collective<G, T> = fn(&G, &Tensor, &Tensor) -> rlhf_comm::Result<T>;
 
 fn gather_by<G: Group + ?Sized, T>(group: &G, shard: &Tensor, len: i64, gather: Collective<G, T>) -> (T, Tensor) {
     let count = group.members().len() as i64;
-    let shard_rows = largest(len, count);
+    let shard_rows = max_shard_rows(len, count);
     let whole = Tensor::empty(shape(shard, count * shard_rows), (shard.kind(), shard.device()));
     let issued = unwind_if_lost(gather(group, &padded(shard, shard_rows), &whole));
     (issued, whole.narrow(0, 0, len))
@@ -261,7 +261,7 @@ fn gather_by<G: Group + ?Sized, T>(group: &G, shard: &Tensor, len: i64, gather: 
 fn scatter_by<G: Group + ?Sized, T>(group: &G, whole: &Tensor, scatter: Collective<G, T>) -> (T, Tensor) {
     let len = whole.size()[0];
     let count = group.members().len() as i64;
-    let shard_rows = largest(len, count);
+    let shard_rows = max_shard_rows(len, count);
     let sum = Tensor::empty(shape(whole, shard_rows), (whole.kind(), whole.device()));
     let shard = own_rows(len, group.group_rank() as i64, count);
     let issued = unwind_if_lost(scatter(group, &padded(whole, count * shard_rows), &sum));
@@ -269,7 +269,7 @@ fn scatter_by<G: Group + ?Sized, T>(group: &G, whole: &Tensor, scatter: Collecti
 }
 
 /// Rows of the largest shard.
-fn largest(len: i64, count: i64) -> i64 {
+fn max_shard_rows(len: i64, count: i64) -> i64 {
     (len + count - 1) / count
 }
 

@@ -57,7 +57,8 @@ pub(crate) struct Region {
 }
 
 impl ParameterMap {
-    /// The regions of a span of the layout that begins at element `at` of a buffer.
+    /// Splits `span`, a range of elements of this map, into rectangles of parameters. `at` is the offset at which the
+    /// span begins in the caller's buffer, from which each [`Region::at`] is counted.
     pub(crate) fn regions(&self, span: &Range<i64>, at: i64) -> Vec<Region> {
         let mut regions = vec![];
         let first = self.parameters.partition_point(|p| p.slot.offset + p.slot.len() <= span.start);
@@ -141,8 +142,8 @@ impl ShardMap {
     }
 }
 
-/// Splits a contiguous range of a matrix with `width` columns into at most three rectangles: rows, columns, and the offset in the
-/// range.
+/// Splits a range of elements of a row-major matrix with `width` columns into at most three rectangles: a partial first
+/// row, complete rows, and a partial last row. Returns each as its rows, its columns and its offset in the range.
 fn rectangles(elements: Range<i64>, width: i64) -> Vec<(Range<i64>, Range<i64>, i64)> {
     let mut parts = vec![];
     let mut start = elements.start;

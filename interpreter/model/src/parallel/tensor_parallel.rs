@@ -91,8 +91,8 @@ impl TensorParallel {
         PendingTensor::new(self.group.begin_all_reduce(&sum, Combine::Sum), sum)
     }
 
-    /// [`TensorParallel::gather`] of a tensor on `device` that is needed later. It is computed now only if its all-gather can overlap
-    /// with the computation until then.
+    /// Returns a closure that yields [`TensorParallel::gather`] of `local()`. If the all-gather can overlap with
+    /// computation on `device`, it starts now. Otherwise nothing is computed until the closure is called.
     pub(crate) fn prefetch(&self, device: Device, local: impl Fn() -> Tensor) -> impl FnOnce() -> Tensor {
         let is_overlapped = self.local.is_some() && self.overlaps(device);
         let pending = is_overlapped.then(|| begin_all_gather_rows(&*self.group, &local(), self.tokens));

@@ -31,7 +31,7 @@ pub(crate) enum Storage {
 pub(crate) struct ZeroShards {
     /// Each layer's range in the parameter map.
     layers: Vec<Range<i64>>,
-    /// The ends, then each layer's buckets. None is empty.
+    /// The buckets of the ends, then those of each layer. No bucket is empty.
     pub buckets: Vec<Bucket>,
     total: i64,
     /// The data-parallel size.
@@ -85,6 +85,7 @@ impl ZeroShards {
 
         let ranges = ends.into_iter().chain(layers);
         for (range, layer, group) in ranges.filter(|(range, ..)| !range.is_empty()) {
+            // The distance between consecutive replicas that hold this bucket.
             let stride = match group {
                 ReplicaGroup::Data => 1,
                 ReplicaGroup::ExpertData => layout.expert_replicas,
@@ -103,7 +104,8 @@ impl ZeroShards {
 
     /// This sharding at ZeRO-1 or above.
     pub(crate) fn at_least_zero1(&self) -> ZeroShards {
-        ZeroShards { zero: self.zero.max(u8::from(self.count > 1)), ..self.clone() }
+        let zero = if self.count > 1 { self.zero.max(1) } else { self.zero };
+        ZeroShards { zero, ..self.clone() }
     }
 
     /// All-gathers the shards that each replica updates, in a buffer laid out like the weights.
@@ -210,7 +212,8 @@ impl ZeroShards {
         self.layers.iter().position(|layer| layer.contains(&slot.offset))
     }
 
-    /// The elements of a slot that the weight buffer holds, and their offset there.
+    /// The part of a slot that this replica's weight buffer holds: its range within the slot, and its offset in the
+    /// buffer. `None` if ZeRO-3 has put all of it on other replicas.
     pub(crate) fn piece(&self, slot: &Slot) -> Option<(Range<i64>, i64)> {
         let storage = self.weights();
         let (Storage::Sharded, Some(i)) = (storage, self.layer_of(slot)) else {

@@ -1,4 +1,7 @@
 //! A rank's flat gradient buffer: accumulation, the reductions over tensor-parallel ranks and replicas, and the gradient norm.
+//!
+//! The *ends* are the parameters outside the layers: the embeddings, the final norm and the head. A gradient is
+//! *partial* if several tensor-parallel ranks hold the same parameter and each computes only a summand of its gradient.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,7 +49,8 @@ pub(crate) struct Gradients {
     layout: Arc<ParameterMap>,
     /// The current layer's unsharded gradients, from ZeRO-2 on.
     open: Option<WholeLayer>,
-    /// Whether unsharded layers are reduced as they are finished.
+    /// Whether this is the last backward pass of an update, which reduces each layer's gradient as soon as it is
+    /// complete. From ZeRO-2 on every pass does so, regardless of this flag.
     is_last: bool,
     /// One reducer for each [`ReplicaGroup`], so that all buckets of a layer overlap with the next layer.
     reducers: [GradReducer; 2],
@@ -266,8 +270,12 @@ impl Model {
         let stages = &self.groups.stages;
         let last = stages.members().len() - 1;
         let tied = self.config.tied && self.config.head == HeadKind::Language;
+        let is_pipelined = last > 0;
+        if !is_pipelined || !tied {
+            return;
+        }
+
         let (slot, peer) = match stages.group_rank() {
-            _ if last == 0 || !tied => return,
             0 => (&self.layout.weights.embed, last),
             stage if stage == last => (&self.layout.weights.head, 0),
             _ => return,
@@ -314,6 +322,8 @@ impl Model {
         }
 
         let mut sum = 0.0;
+        // Each updated range begins at `start` in the gradient buffer, and at `origin` in the parameter map, to which
+        // the ranges in `secondary` refer.
         let spans = shards.updated(shards.gradients()).into_iter();
         for ((start, len), (origin, _)) in spans.zip(shards.updated(Storage::Replicated)) {
             // Elements whose primary replica is on another rank are skipped.
@@ -376,7 +386,8 @@ fn reduce_partial<'p>(gradients: impl Iterator<Item = (&'p Parameter, Tensor)>, 
                 }
             };
 
-            // The rows of all ranks, zeros except for the local ones.
+            // Only ranks with the same KV heads may be summed. So each distinct shard gets its own rows in the message,
+            // and a rank sends zeros in the rows of the other shards.
             let mut shape = local.size();
             shape[0] *= shard_count as i64;
             let padded = Tensor::zeros(shape.as_slice(), (local.kind(), local.device()));

@@ -1,4 +1,7 @@
 //! The layout of a rank's flat parameter buffer: embeddings, the parameters of each layer's description, final norm, head.
+//!
+//! A [`Slot`] is a tensor's offset and shape in that buffer. A [`Param`] is a tensor that an op computes with. It may
+//! *fuse* several adjacent tensors of the checkpoint, such as Q, K and V, each of which is a [`Parameter`].
 
 use std::ops::Range;
 
@@ -104,7 +107,8 @@ impl ParameterMap {
         ParameterMap { weights, parameters: list.0, layers, divided_from, expert_replicas, descriptions }
     }
 
-    /// Elements of the buffer whose primary replica is on another rank.
+    /// The ranges of the buffer that duplicate parameters of another rank, and so must not be counted again. An example
+    /// is a norm's weight on every tensor-parallel rank but the first.
     pub fn secondary(&self) -> Vec<Range<i64>> {
         let mut ranges = vec![];
         for parameter in &self.parameters {

@@ -18,6 +18,7 @@ impl OffloadBuffer {
     /// Moves a tensor to a device. One that has not `changed` since it was last on the host is not copied there again.
     pub fn place(&mut self, tensor: &mut Tensor, device: Device, changed: bool) {
         let from = tensor.device();
+        // Only a move from a GPU to the host uses the pinned buffer.
         let (Device::Cuda(ordinal), Device::Cpu) = (from, device) else {
             if from != device {
                 *tensor = tensor.to_device(device);

@@ -5,6 +5,9 @@
 //! whole one. Master weights get their offsets once, so an optimizer step still rounds to nearest.
 //!
 //! An offset depends on the parameter's name and the element's position in the unsharded tensor, and so on no layout or device.
+//!
+//! The *spacing* is the distance between adjacent bf16 numbers. *Narrowing* is a one-time conversion of wider weights
+//! to bf16, as when a checkpoint is loaded or an adapter is merged.
 
 use std::ops::Range;
 
@@ -83,7 +86,8 @@ impl Model {
     }
 }
 
-/// Two independent sets of offsets. With one, the weights that narrowing moves would also be the first that training moves.
+/// Narrowing and master weights use independent offsets. If they shared them, the weights that narrowing rounds up
+/// would also be the first that training rounds up.
 #[derive(Clone, Copy)]
 enum Offsets {
     Narrowing,

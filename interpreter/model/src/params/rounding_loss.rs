@@ -16,11 +16,13 @@ const TOLERATED: f64 = 0.1;
 /// Maximum matrices to measure. The loss is similar in all, and a large model has tens of thousands.
 const SAMPLED: usize = 15;
 
-/// Dot products of the rounded and of the exact update with the exact one, summed over matrices.
+/// Measures how much of an update survives rounding, by projecting the rounded update onto the exact one.
 #[derive(Debug, Default)]
 pub(crate) struct RoundingLoss {
+    /// Σ rounded update · exact update, over all matrices.
     kept: f64,
-    whole: f64,
+    /// Σ exact update · exact update.
+    total: f64,
 }
 
 impl RoundingLoss {
@@ -35,12 +37,12 @@ impl RoundingLoss {
         let rounded = after.to_kind(exact.kind()) - before;
         let dot_with_exact = |change: Tensor| (change * exact).sum(Kind::Float).double_value(&[]);
         self.kept += dot_with_exact(rounded);
-        self.whole += dot_with_exact(exact.shallow_clone());
+        self.total += dot_with_exact(exact.shallow_clone());
     }
 
     /// The lost fraction, if it exceeds [`TOLERATED`].
     pub(crate) fn share(&self) -> Option<f64> {
-        Some(1.0 - self.kept / self.whole).filter(|lost| *lost > TOLERATED)
+        Some(1.0 - self.kept / self.total).filter(|lost| *lost > TOLERATED)
     }
 }
 

@@ -3,6 +3,9 @@
 //! Every function here is one pass over its whole batch: callers split micro-batches. A batch without a token to predict runs no
 //! layer and no collective. Under context parallelism a rank computes its own tokens; outputs and their gradients are those of the
 //! whole batch.
+//!
+//! Responses that share a prefix can predict the same target from the same packed token. The head scores each such pair
+//! once; these are the *distinct* tokens. Their scores are then copied to the duplicates, whose gradients are summed.
 
 use rlhf_checkpoint::targets::Table;
 use rlhf_kernels::sample::Rule;

@@ -2,6 +2,12 @@
 //!
 //! Sequences are the branches of a prefix tree, so a shared prefix is computed once. The last token of a response predicts nothing
 //! that is needed, so it is a target and not an input, unless its hidden state is wanted.
+//!
+//! For example, the prompt `a b` with the responses `c d` and `e f` is packed as `a b c e`. The targets `c d e f` are
+//! predicted by the rows 1, 2, 1 and 3.
+//!
+//! A multi-turn response can have several *threads*: the first continues the prompt, and each later one is a sequence
+//! of its own, which often repeats the beginning of the prompt.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -49,8 +55,9 @@ pub struct Packed {
     pub distinct_index: Tensor,
     /// The packed tokens of each prompt, except under [`PrefixSharing::Prefixes`].
     pub prompts: Vec<Range<usize>>,
-    /// For each packed token, whether it repeats a prompt: that of a split group, which another micro-batch has too, or in a thread
-    /// that does not share it. Empty if none does. The MoE load-balancing loss skips them.
+    /// For each packed token, whether it is a second copy of a prompt's token, which the MoE load-balancing loss skips.
+    /// Copies arise when a group is split over micro-batches, and when a thread repeats the prompt without sharing it.
+    /// Empty if there are none.
     pub repeated: Vec<bool>,
     /// The routing record of each packed token, empty where it has none. The list may end early.
     pub routing: Vec<Vec<i64>>,
@@ -201,15 +208,18 @@ impl Packing {
         let mut thread_ends = vec![];
         for thread in threads(tokens, env_tokens) {
             let inputs = Vec::from_iter(thread[..thread.len() - unread].iter().map(|(token, _)| *token));
-            // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
-            let mut shared = if thread_ends.is_empty() { vec![] } else { self.repeated_prompt(&thread, &inputs) };
+            let is_first_thread = thread_ends.is_empty();
+            let mut shared = if is_first_thread { vec![] } else { self.repeated_prompt(&thread, &inputs) };
+            // If threads cannot share the prompt's tokens, these are packed again and marked as repeated.
             if self.sharing == PrefixSharing::Prompts && !shared.is_empty() {
                 self.repeated.resize(self.ids.len(), false);
                 self.repeated.extend(shared.drain(..).map(|_| true));
             }
 
-            let after = if thread_ends.is_empty() { Some(prompt) } else { shared.last().copied() };
+            let after = if is_first_thread { Some(prompt) } else { shared.last().copied() };
             let inserted = self.insert(after, &inputs, shared.len());
+            // `indices[i]` predicts token `i` of the thread. A later thread begins with a token of the environment,
+            // which is no target, so its entry `prompt` is not used as a predictor.
             let indices = [vec![prompt], shared, inserted].concat();
             for (index, (_, response_index)) in indices.iter().zip(thread) {
                 if let Some(response_index) = response_index {
@@ -222,8 +232,13 @@ impl Packing {
         if let Some(records) = rows.routing.get(response).filter(|records| !records.is_empty()) {
             self.routing.resize(self.ids.len(), vec![]);
             let pairs = self.predicting[first_target..].iter().zip(records.chunks(records.len() / tokens.len()));
-            for (index, record) in pairs.filter(|(index, record)| **index != prompt as i64 && record[0] >= 0) {
-                self.routing[*index as usize] = record.to_vec();
+            for (index, record) in pairs {
+                // The group shares the prompt's last token, so no single response decides its routing.
+                let is_in_prompt = *index == prompt as i64;
+                let has_checksum = record[0] >= 0;
+                if has_checksum && !is_in_prompt {
+                    self.routing[*index as usize] = record.to_vec();
+                }
             }
         }
         thread_ends[last_thread(env_tokens)]
@@ -232,8 +247,12 @@ impl Packing {
     /// The packed tokens of the latest prompt that a thread repeats at its start. A token that predicts a sampled token is
     /// excluded, since it has its own routing record.
     fn repeated_prompt(&self, thread: &[(u32, Option<usize>)], ids: &[u32]) -> Vec<usize> {
-        let prompt =
-            self.prompts.last().filter(|_| self.sharing != PrefixSharing::Prefixes).cloned().unwrap_or_default();
+        // In this mode `insert` finds the shared tokens itself.
+        if self.sharing == PrefixSharing::Prefixes {
+            return vec![];
+        }
+
+        let prompt = self.prompts.last().cloned().unwrap_or_default();
         let images = image_tokens(ids);
         let is_repeated = |(index, packed_index): &(usize, usize)| {
             thread.get(index + 1).is_some_and(|(_, sampled)| sampled.is_none())

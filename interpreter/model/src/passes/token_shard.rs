@@ -3,6 +3,10 @@
 //! As in Llama 3 (2024, arXiv:2407.21783, §3.3.2), a rank computes its own queries over the all-gathered keys and values, and
 //! has an early and a late chunk of a sequence, so that all ranks have equal parts of the causal triangle. Here each long branch
 //! of the prefix tree is divided on its own, which also balances a batch of uneven lengths.
+//!
+//! A token has three indices. Its *packed* row is its index in the unsharded batch. Its *local* row is its index among
+//! the tokens of the group member that computes it. Its *gathered* row, `member · width + local row`, is its index
+//! after an all-gather, in which every member is padded to `width` rows.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,7 +47,8 @@ struct Exchange {
 }
 
 impl Model {
-    /// This rank's part of a packed batch, on its device, and of the tokens that `selected` lists by their packed rows.
+    /// Returns this rank's part of a packed batch, on its device, and a [`Selection`] of the tokens whose outputs the
+    /// caller reads. `selected` lists those tokens by their packed rows.
     pub(crate) fn token_shard(&self, packed: Packed, selected: impl FnOnce(&Packed) -> Tensor) -> (Packed, Selection) {
         let group = &self.groups.context;
         let device = self.device();
@@ -213,7 +218,7 @@ impl Partition {
     fn selection(&self, selected: &[i64], group: &Arc<dyn Group>, device: Device) -> Selection {
         let mut indices = vec![];
         let mut positions = vec![];
-        let mut places = vec![];
+        let mut members_and_rows = vec![];
         let mut counts = vec![0i64; group.members().len()];
         for (position, token) in (0i64..).zip(selected) {
             let (member, row) = self.locate(*token);
@@ -221,13 +226,16 @@ impl Partition {
                 indices.push(row);
                 positions.push(position);
             }
-            places.push((member as i64, counts[member]));
+            members_and_rows.push((member as i64, counts[member]));
             counts[member] += 1;
         }
-        indices.resize(indices.len().max(1), 0);
+        // A rank without a selected token outputs its first row, which nothing reads.
+        if indices.is_empty() {
+            indices.push(0);
+        }
 
         let width = counts.into_iter().fold(1, i64::max);
-        let order = Vec::from_iter(places.iter().map(|(member, row)| member * width + row));
+        let order = Vec::from_iter(members_and_rows.iter().map(|(member, row)| member * width + row));
         let [indices, positions, order] =
             [indices, positions, order].map(|rows| Tensor::from_slice(&rows).to_device(device));
         let outputs = ContextParallel { group: group.clone(), width };

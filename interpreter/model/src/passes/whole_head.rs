@@ -26,7 +26,9 @@ impl Model {
         whole.to_kind(self.flat.kind())
     }
 
-    /// Calls `add` with a buffer for this rank's contribution to the gradient of [`Model::whole_head`]; none if the head is frozen.
+    /// Calls `add` with a `[vocabulary, hidden]` buffer, to which it adds this rank's part of the gradient of
+    /// [`Model::whole_head`]. The parts are summed within the replica, and accumulated into the gradient of the head's
+    /// shard or of its LoRA term. `add` gets `None` if the head is frozen.
     pub fn add_head_gradient<T>(&mut self, add: impl FnOnce(Option<&Tensor>) -> T) -> T {
         let d_head = self.gradients().lm_head();
         match &d_head {

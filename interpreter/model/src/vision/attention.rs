@@ -12,7 +12,7 @@ const MAX_SCORES: i64 = 1 << 24;
 
 /// The attention of one image, for all blocks with the same windows.
 pub struct TowerAttention {
-    /// The patches of all windows in a row; none if the image is one window.
+    /// The indices of the patches, window after window; `None` if the image is one window.
     order: Option<Tensor>,
     lengths: Vec<i64>,
     kernel: TowerKernel,

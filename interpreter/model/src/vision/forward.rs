@@ -1,6 +1,9 @@
 //! Executes the description of a tower (`rlhf_checkpoint::vision`), forward only. It knows no model family.
 //!
 //! Patches are in the order of their tokens: the `merge × merge` patches of a token are adjacent.
+//!
+//! A *tile* is an image, or a part of one, that the tower encodes on its own. A *projector* maps the patches after one
+//! of the tower's blocks to tokens of the decoder's width.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -104,7 +107,8 @@ impl TowerWeights {
             return planes.upsample_bilinear2d(grid, true, None, None).get(0).permute([1, 2, 0]).to_kind(self.kind);
         }
 
-        // transformers finds a patch's entry by comparing fractions in f32, which for some sides gives its neighbour's.
+        // Tiles have a fixed size, so patch `i` should use entry `i`. But transformers finds the entry by bucketizing
+        // `i / side` in f32, which for some sizes rounds to a neighbouring entry. This reproduces that.
         let on_host = (Kind::Float, Device::Cpu);
         let step = 1.0 / side as f64;
         let entries = (Tensor::arange(side, on_host) * step).bucketize(

@@ -2,6 +2,8 @@
 //!
 //! The tower is outside the flat buffer and never sharded. A rank loads it when a pass first needs an image, and all copies of a
 //! checkpoint share it. It runs on one image at a time, so its outputs depend on no batch and no plan.
+//!
+//! A *span* is the consecutive tokens of one image, or of one tile if the processor splits images into tiles.
 
 mod attention;
 mod cache;
@@ -100,7 +102,9 @@ impl Model {
         }
         let projectors = self.config.tower.as_ref().map_err(rlhf_image::unsupported)?.projectors.len();
         let first_layer = self.shard.layers(&self.config).start;
-        if !self.shard.is_first() && first_layer + 1 >= projectors {
+        // Projector 0 gives the embeddings, and projector `i + 1` the features that follow layer `i` of the model.
+        let adds_layer_features = first_layer + 1 < projectors;
+        if !self.shard.is_first() && !adds_layer_features {
             return Ok(vec![]);
         }
 

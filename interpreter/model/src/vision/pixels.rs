@@ -22,8 +22,9 @@ pub(super) fn tiles(span: ImageSpan, processor: &Processor) -> Result<Vec<Tensor
             let stretched = resize(resize(image, scaled), tiles.map(|count| count * sizing.tile));
             let rows = tensor(&stretched).split(sizing.tile as i64, 0);
             let parts = rows.iter().flat_map(|row| row.split(sizing.tile as i64, 1));
-            let whole = (tiles.area() > 1).then(|| tensor(&resize(stretched, Size::square(sizing.tile))));
-            Ok(parts.chain(whole).collect())
+            // An image of several tiles is followed by a thumbnail of all of it.
+            let thumbnail = (tiles.area() > 1).then(|| tensor(&resize(stretched, Size::square(sizing.tile))));
+            Ok(parts.chain(thumbnail).collect())
         }
         _ => Err(processor_mismatch()),
     }

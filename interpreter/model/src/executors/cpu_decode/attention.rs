@@ -18,12 +18,13 @@ use crate::vision::ImageRows;
 pub(super) struct CpuAttention {
     pub cache: KvCache,
     pub layout: CacheLayout,
-    /// The tokens of the current pass, by group.
+    /// The cache location of each token of the current pass, for each group of layers.
     places: Vec<Vec<TokenSlot>>,
     /// The log-sum-exp of the last op, if it asked for it.
     pub lse: Panels,
     rope: Vec<Rotary>,
-    /// The tables of a pass with images, whose `places` then have their rows as positions.
+    /// RoPE tables with one row per token of the pass, which replace `rope` if the pass has images. The `position` in
+    /// `places` is then the token's row in these tables.
     rope_by_token: Option<Vec<Rotary>>,
     /// Positions that the RoPE tables cover.
     positions: usize,
@@ -54,12 +55,15 @@ impl CpuAttention {
         self.cache.update(|table| self.layout.advance(table, &Growth::of_steps(places, 1)));
         self.places = (0..self.layout.attention.len()).map(|group| self.layout.places(places, group)).collect();
 
-        self.rope_by_token = (!images.is_empty()).then(|| {
+        self.rope_by_token = if images.is_empty() {
+            None
+        } else {
             for (row, place) in self.places.iter_mut().flat_map(|group| group.iter_mut().enumerate()) {
                 place.position = row;
             }
-            tables_by_token(config, &Vec::from_iter(places.iter().map(|place| place.position as i64)), images)
-        });
+            let positions = Vec::from_iter(places.iter().map(|place| place.position as i64));
+            Some(tables_by_token(config, &positions, images))
+        };
 
         for place in places {
             if place.position >= self.positions {
@@ -83,7 +87,8 @@ impl CpuAttention {
         let dim = op.shape.dim;
         let queries = op.shape.queries();
 
-        // Each head's query is followed by its gate.
+        // A gated projection is laid out as `q0 gate0 q1 gate1 … keys values`. This maps a feature of the ungated
+        // layout `q0 q1 … keys values` to that one, by skipping the gates before it.
         let projected_index = |feature: usize| feature + (feature / dim * dim).min(queries);
         let qkv = if op.is_gated {
             self.ungated.widen(op.shape.qkv());

@@ -16,9 +16,9 @@ use crate::vision::ImageRows;
 /// The local rows of the token embedding.
 pub(super) struct CpuEmbedding<'m> {
     embed: Matrix<'m>,
-    term: Option<LowRank<'m>>,
+    lora_term: Option<LowRank<'m>>,
     /// Token of the first local row.
-    first: usize,
+    first_token: usize,
     scale: f32,
     /// The learned position embedding, on the one rank that adds it.
     positions: Option<Matrix<'m>>,
@@ -30,11 +30,12 @@ impl<'m> CpuEmbedding<'m> {
         if !model.shard.is_first() {
             return Ok(None);
         }
-        let positions = model.weights.positions.as_ref().filter(|_| model.shard.tp.index == 0);
+        // The embeddings of the tensor-parallel ranks are summed, so only the first rank adds the positions.
+        let positions = if model.shard.tp.index == 0 { model.weights.positions.as_ref() } else { None };
         Ok(Some(CpuEmbedding {
             embed: matrix(&model.weights.embed)?,
-            term: table_term(model, Table::Embedding)?,
-            first: model.shard.vocabulary(&model.config).start,
+            lora_term: table_term(model, Table::Embedding)?,
+            first_token: model.shard.vocabulary(&model.config).start,
             scale: model.embed_scale().map_or(1.0, |scale| scale as f32),
             positions: positions.map(matrix).transpose()?,
         }))
@@ -43,7 +44,8 @@ impl<'m> CpuEmbedding<'m> {
     /// Writes this rank's partial sum of the residual before the first layer, a row per token.
     pub fn forward(&self, tokens: &[u32], places: &[TokenSlot], x: &mut Panels) {
         for (r, (&token, place)) in tokens.iter().zip(places).enumerate() {
-            let row = (token as usize).checked_sub(self.first);
+            // A token outside this rank's shard of the vocabulary has no row here.
+            let row = (token as usize).checked_sub(self.first_token);
             let row = row.filter(|row| *row < self.embed.rows);
             let row = row.map(|row| self.row(row).into_iter().map(|x| x * self.scale));
             let table = self.positions.as_ref();
@@ -60,7 +62,7 @@ impl<'m> CpuEmbedding<'m> {
     /// A local row with its LoRA term.
     fn row(&self, row: usize) -> Vec<f32> {
         let mut values = Vec::from_iter(self.embed.row(row));
-        if let Some(LowRank { a, b }) = &self.term {
+        if let Some(LowRank { a, b }) = &self.lora_term {
             for (rank, factor) in b.row(row).enumerate().filter(|(_, factor)| *factor != 0.0) {
                 values.iter_mut().zip(a.row(rank)).for_each(|(value, a)| *value += factor * a);
             }
@@ -70,7 +72,10 @@ impl<'m> CpuEmbedding<'m> {
 }
 
 fn table_term(model: &Model, table: Table) -> Result<Option<LowRank<'_>>> {
-    model.table_term(table).map(|term| Ok(LowRank { a: matrix(&term.a)?, b: matrix(&term.b)? })).transpose()
+    model
+        .table_term(table)
+        .map(|lora_term| Ok(LowRank { a: matrix(&lora_term.a)?, b: matrix(&lora_term.b)? }))
+        .transpose()
 }
 
 /// [`Model::image_features`], scattered to their rows in a pass of `rows` tokens. Other rows are zeros.
@@ -93,7 +98,7 @@ pub(crate) struct CpuHead<'m> {
     weight: Vec<f32>,
     bias: Vec<f32>,
     head: Matrix<'m>,
-    term: Option<LowRank<'m>>,
+    lora_term: Option<LowRank<'m>>,
     /// The LoRA term's contribution to the logits.
     term_logits: Vec<f32>,
     cap: Option<f32>,
@@ -115,7 +120,7 @@ impl<'m> CpuHead<'m> {
             weight: weight.iter().map(|w| w * scale).collect(),
             bias: final_norm.bias.as_ref().map_or(Ok(vec![]), |bias| vector(bias, 0.0))?,
             head: matrix(&model.weights.head)?,
-            term: table_term(model, Table::Head)?,
+            lora_term: table_term(model, Table::Head)?,
             term_logits: vec![],
             cap: config.logit_cap.map(|cap| cap as f32),
             normed: Panels::new(config.hidden),
@@ -134,12 +139,12 @@ impl<'m> CpuHead<'m> {
         out.resize(residual.rows() * self.tokens(), 0.0);
         logits(&self.normed, &self.head, out);
 
-        if let Some(LowRank { a, b }) = &self.term {
+        if let Some(LowRank { a, b }) = &self.lora_term {
             let mut low_rank = vec![0.0; residual.rows() * a.rows];
             logits(&self.normed, a, &mut low_rank);
             self.term_logits.resize(out.len(), 0.0);
             logits(&Panels::from_rows(&low_rank, a.rows), b, &mut self.term_logits);
-            out.iter_mut().zip(&self.term_logits).for_each(|(logit, term)| *logit += term);
+            out.iter_mut().zip(&self.term_logits).for_each(|(logit, lora_term)| *logit += lora_term);
         }
 
         if let Some(cap) = self.cap {

@@ -1,4 +1,9 @@
 //! The projections around absorbed MLA, on panels of rows.
+//!
+//! Multi-head latent attention (MLA) caches one latent of `rank` features and one RoPE key of `rope` features per
+//! token. An up projection turns the latent into each head's `nope` key features, which have no RoPE, and its `value`
+//! features. The *absorbed* form avoids that expansion: it multiplies the queries by the keys' up projection, attends
+//! over the latents themselves, and applies the values' up projection to the result.
 
 use std::ops::Range;
 
@@ -34,6 +39,7 @@ pub(super) fn absorb(op: &LatentOp, shape: &AttentionConfig, params: &CpuParams,
 
     let mut qkv = Panels::new(shape.qkv());
     qkv.resize(queries.rows());
+    // Each query head is its RoPE features, followed by its other features projected into the latent space.
     for (head, elements) in params.absorption.chunks(rank * nope).enumerate() {
         let weight = Matrix { elements: Elements::F32(elements), rows: rank, columns: nope };
         let first = head * (nope + rope);
@@ -45,6 +51,7 @@ pub(super) fn absorb(op: &LatentOp, shape: &AttentionConfig, params: &CpuParams,
         );
     }
 
+    // All heads share one key and one value. Both hold the latent, and the key begins with its RoPE features.
     let rope_key = &values[op.rope_key];
     qkv.copy_features(shape.queries(), rope_key, rope_features(rope_key.features() - rope));
     for first in [shape.queries(), shape.queries() + shape.keys()] {

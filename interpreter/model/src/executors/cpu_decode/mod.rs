@@ -111,11 +111,12 @@ impl<'m> CpuExecutor<'m> {
         }
     }
 
-    /// Runs the local layers on one token per place, and sends the residual on to the next pipeline stage.
+    /// Runs the local layers on `tokens`, and sends the residual on to the next pipeline stage. `places` gives the
+    /// position and the cache slot of each token.
     pub fn forward(&mut self, tokens: &[u32], places: &[TokenSlot], images: &ImageRows) -> Result<()> {
         let stages = &*self.model.groups.stages;
         let tp_group = &*self.model.groups.tensor;
-        let tp_group = Some(tp_group).filter(|group| group.members().len() > 1);
+        let tp_group = if tp_group.members().len() > 1 { Some(tp_group) } else { None };
         let work = &mut self.work;
         let layers = &self.layers;
 
@@ -141,6 +142,7 @@ impl<'m> CpuExecutor<'m> {
             }
         }
 
+        // Without collectives, all layers can run as one job of the thread pool.
         match tp_group {
             None => parallel::run(|| work.run_layers(layers, places, None))?,
             Some(_) => work.run_layers(layers, places, tp_group)?,
@@ -164,22 +166,24 @@ impl CpuWorkspace {
         let mut numbering = StateLayers::default();
         for (index, (layer, params)) in layers.iter().enumerate() {
             // Parallel blocks share one all-reduce.
-            for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
+            let blocks_at_once = if layer.is_parallel { 2 } else { 1 };
+            for blocks in layer.blocks.chunks(blocks_at_once) {
                 let post_norm = blocks[0].post_norm.as_ref();
-                let is_fused = tp_group.is_none() && post_norm.is_none();
+                // Without an all-reduce or a post-norm, the output accumulates straight into the residual.
+                let adds_in_place = tp_group.is_none() && post_norm.is_none();
 
                 parallel::run(|| {
                     for (block, input) in blocks.iter().zip(&mut self.inputs) {
                         params.norm(block.norm.as_ref(), &self.residual, input);
                     }
-                    if !is_fused {
+                    if !adds_in_place {
                         self.partial.clear(places.len());
                     }
 
                     for (position, block) in blocks.iter().enumerate() {
                         std::mem::swap(&mut self.inputs[position], &mut self.values[INPUT]);
                         self.run_ops(block, params, places, &mut numbering);
-                        let sum = if is_fused { &mut self.residual } else { &mut self.partial };
+                        let sum = if adds_in_place { &mut self.residual } else { &mut self.partial };
                         let x = &self.values[block.result()];
                         match &block.output {
                             Output::Linear(op) => accumulate(x, &params.linear(op), sum),
@@ -190,13 +194,14 @@ impl CpuWorkspace {
                     }
                 });
 
-                if !is_fused {
+                if !adds_in_place {
                     all_reduce(tp_group, &mut self.partial)?;
                     params.norm(post_norm, &self.partial, &mut self.inputs[0]);
                     self.residual.add(&self.inputs[0]);
                 }
             }
 
+            // Entry 0 was added to the embedding. Some vision towers have further features for the first layers.
             if let Some(features) = self.image_features.get(index + 1) {
                 self.residual.add(features);
             }

@@ -50,7 +50,8 @@ pub struct CudaGraphStep {
     pub(super) buffers: StepBuffers,
     /// A graph for each grid size. None if the model runs eagerly.
     graphs: Option<Vec<CapturedGraph>>,
-    /// Whether the step has run eagerly. cuBLAS and libtorch load kernels on first use, and NCCL connects, which a capture may forbid.
+    /// Whether the step has run eagerly once. It must before it is captured: on first use cuBLAS and libtorch load
+    /// kernels and NCCL connects, and a capture may forbid both.
     is_warm: bool,
 }
 
@@ -140,17 +141,17 @@ impl CudaGraphStep {
     pub fn begin(&mut self, executor: &CudaExecutor, places: &[TokenSlot], steps: usize) -> Result<()> {
         let _ = self.counter.zero_();
 
-        let mut fits = true;
+        let mut kept_addresses = true;
         for (group, tables) in self.tables.iter_mut().enumerate() {
             let places = &executor.layout.places(places, group);
             tables.writes.refill(executor.slots, places, steps)?;
-            fits &= tables.reads.refill(executor.slots, places, steps)?;
+            kept_addresses &= tables.reads.refill(executor.slots, places, steps)?;
             if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
                 tables.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
             }
         }
 
-        if !fits {
+        if !kept_addresses {
             // The tables have moved, so the graphs hold stale addresses.
             self.graphs.iter_mut().for_each(Vec::clear);
             let scratches = self.tables.iter().map(|tables| tables.reads.scratch());
@@ -168,8 +169,11 @@ impl CudaGraphStep {
     /// Replays the CUDA graph of `work`, capturing it the first time that sequences are about this long. If any
     /// tensor-parallel rank fails to capture it, all run it eagerly: NCCL needs all or none of them in a graph.
     pub(super) fn run(&mut self, executor: &CudaExecutor, work: impl Fn(&CudaGraphStep) -> Result<()>) -> Result<()> {
-        let Some(graphs) = self.graphs.as_ref().filter(|_| self.is_warm) else {
+        if !self.is_warm {
             self.is_warm = true;
+            return work(self);
+        }
+        let Some(graphs) = &self.graphs else {
             return work(self);
         };
 
@@ -193,6 +197,7 @@ impl CudaGraphStep {
                 eprintln!("decoding continues without CUDA graphs: {reason}");
                 reason
             });
+            // The abandoned capture has counted traffic that was never sent.
             counts::add(|counts| *counts = *counts - traffic);
             self.graphs = None;
             return work(self);
@@ -224,7 +229,7 @@ impl StepBuffers {
             for node in block.decoding_ops() {
                 values[node.output] = values[node.output].max(block.widths[node.output]);
                 if let Op::Attention(op) = &node.op {
-                    let ungated = usize::from(op.is_gated) * op.shape.qkv();
+                    let ungated = if op.is_gated { op.shape.qkv() } else { 0 };
                     reserve([ungated, op.shape.queries()]);
                     if op.lse.is_some() {
                         lse = op.shape.heads;
@@ -240,14 +245,14 @@ impl StepBuffers {
         let flat = |width| matrix(width, kind).flatten(0, 1);
         let hidden = || matrix(config.hidden, kind);
         let vocabulary = model.shard.vocabulary(config).len();
-        let is_parallel = layers.iter().any(|layer| layer.is_parallel);
+        let blocks_at_once = if layers.iter().any(|layer| layer.is_parallel) { 2 } else { 1 };
         let symmetric = model.groups.tensor.symmetric_tensor(&[rows, config.hidden as i64], kind);
         let symmetric = symmetric.filter(|_| FastPath::SymmetricAllReduce.is_enabled());
 
         StepBuffers {
             rows,
             residual: matrix(config.hidden, model.residual_kind()),
-            inputs: (0..=usize::from(is_parallel)).map(|_| hidden()).collect(),
+            inputs: (0..blocks_at_once).map(|_| hidden()).collect(),
             values: values.into_iter().map(flat).collect(),
             temporaries: temporaries.map(flat),
             is_symmetric: symmetric.is_some(),

@@ -37,7 +37,8 @@ pub(crate) struct GraphCache {
 pub(crate) struct GraphSteps(Vec<CudaGraphStep>);
 
 impl GraphCache {
-    /// The cache of the model's last call if it is still valid on all tensor-parallel ranks, for sequences of at most `positions` tokens.
+    /// Takes the cache that the model's last call has left, or creates an empty one. The old cache is reused only if,
+    /// on all tensor-parallel ranks, the weights have not moved and the RoPE tables cover `positions` tokens.
     pub fn take(model: &Model, layout: &CacheLayout, positions: usize) -> Result<GraphCache> {
         let config = &model.config;
         let device = model.device();

@@ -1,4 +1,9 @@
 //! MLA over a KV cache of latents on a GPU: absorbed in decode steps, and expanded to heads in prefill.
+//!
+//! Multi-head latent attention (MLA) caches one latent of `rank` features and one RoPE key of `rope` features per
+//! token. An up projection turns the latent into each head's `nope` key features, which have no RoPE, and its `value`
+//! features. The *absorbed* form avoids that expansion: it multiplies the queries by the keys' up projection, attends
+//! over the latents themselves, and applies the values' up projection to the result.
 
 use rlhf_checkpoint::layers::{AttentionOp, LatentOp};
 use tch::Tensor;
@@ -18,20 +23,22 @@ impl<'a> LatentAttention<'a> {
         LatentAttention { attention, op, up: Linear::new(&op.up, params) }
     }
 
-    /// The input of [`AttentionOp::cached`], `[rows, (heads + 2) · dim]`, from the values of the block.
+    /// Builds the input of [`AttentionOp::cached`] from the block's activations `values`. The result is `[rows, (heads
+    /// + 2) · dim]`: the absorbed query of each head, one shared key, and a value that stays zero.
     pub fn absorb(&self, values: &[Tensor]) -> Tensor {
         let op = self.op;
         let shape = self.attention.cached().shape;
         let [heads, dim, nope, rope, rank] = [shape.heads, shape.dim, op.nope, op.rope, op.rank].map(|n| n as i64);
 
         let queries = values[op.queries].unflatten(1, [heads, -1]);
-        let by_head = queries.narrow(2, 0, nope).transpose(0, 1);
-        let mut absorbed = by_head.bmm(&self.by_head(&self.up.matrix())[0]);
+        let nope_queries = queries.narrow(2, 0, nope).transpose(0, 1);
+        let mut absorbed = nope_queries.bmm(&self.key_and_value_rows(&self.up.matrix())[0]);
         if let Some(LoraTerm { a, b }) = self.up.term() {
-            absorbed += by_head.bmm(&self.by_head(b)[0]).matmul(a);
+            absorbed += nope_queries.bmm(&self.key_and_value_rows(b)[0]).matmul(a);
         }
 
         let qkv = Tensor::zeros([queries.size()[0], heads + 2, dim], (queries.kind(), queries.device()));
+        // Writes a head as its RoPE features, reordered into two halves if they are interleaved, and then its latent.
         let write = |to: Tensor, ends_in_rope: &Tensor, latent: &Tensor| {
             let rotary = ends_in_rope.narrow(-1, -rope, rope);
             let halves = if op.is_interleaved {
@@ -50,9 +57,9 @@ impl<'a> LatentAttention<'a> {
     /// The heads' values, `[rows, heads · value]`, from the output of [`AttentionOp::cached`].
     pub fn project_values(&self, attended: &Tensor) -> Tensor {
         let latents = self.latents(&attended.unflatten(1, [self.attention.shape.heads as i64, -1])).transpose(0, 1);
-        let mut values = latents.bmm(&self.by_head(&self.up.matrix())[1].transpose(1, 2));
+        let mut values = latents.bmm(&self.key_and_value_rows(&self.up.matrix())[1].transpose(1, 2));
         if let Some(LoraTerm { a, b }) = self.up.term() {
-            values += latents.matmul(&a.tr()).bmm(&self.by_head(b)[1].transpose(1, 2));
+            values += latents.matmul(&a.tr()).bmm(&self.key_and_value_rows(b)[1].transpose(1, 2));
         }
         values.transpose(0, 1).flatten(1, 2)
     }
@@ -77,7 +84,7 @@ impl<'a> LatentAttention<'a> {
     }
 
     /// The rows of the up projection, or of its LoRA B, for keys and for values: `[heads, nope, …]` and `[heads, value, …]`.
-    fn by_head(&self, matrix: &Tensor) -> Vec<Tensor> {
+    fn key_and_value_rows(&self, matrix: &Tensor) -> Vec<Tensor> {
         let heads = matrix.unflatten(0, [self.attention.shape.heads as i64, -1]);
         heads.split_with_sizes([self.op.nope as i64, self.op.value as i64], 1)
     }

@@ -61,7 +61,7 @@ impl Model {
         let dim = self.layout.descriptions.first().and_then(Layer::latent_width).unwrap_or(self.config.head_dim);
         let delta = self.config.delta.as_ref();
         let widest = delta.map(|delta| delta.shape.key_dim.max(delta.shape.value_dim));
-        dim <= LARGEST_HEAD && dim.is_multiple_of(4) && widest <= Some(States::WIDEST)
+        dim <= LARGEST_HEAD && dim.is_multiple_of(4) && widest.is_none_or(|width| width <= States::WIDEST)
     }
 
     /// Whether a decode step can be captured. Without its kernels, an MoE synchronises with the host.
@@ -101,6 +101,7 @@ impl CudaExecutor<'_> {
         let model = self.model;
         let embed = &model.weights.embed;
         let StepBuffers { residual, partial, .. } = &mut step.buffers;
+        // If the residual has a wider dtype than the weights, the embedding is computed in `partial` and then copied.
         let is_widened = residual.kind() != embed.kind();
         let x = if is_widened { &mut *partial } else { &mut *residual };
 
@@ -139,7 +140,9 @@ impl CudaExecutor<'_> {
         let mut residual = Residual::new(&buffers.residual);
 
         for (layer, params) in model.layout.descriptions.iter().zip(&model.weights.layers) {
-            for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
+            // Parallel blocks both read the residual before either adds to it.
+            let blocks_at_once = if layer.is_parallel { 2 } else { 1 };
+            for blocks in layer.blocks.chunks(blocks_at_once) {
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
                     let norm = block.norm.as_ref().map(|op| BoundNorm::new(op, params));
                     residual.norm_into(&self.gpu, norm, &mut input.shallow_clone())?;
@@ -323,6 +326,8 @@ impl CudaExecutor<'_> {
         }
 
         let mut queries = buffers.view(&buffers.temporaries[1], shape.queries());
+        // The kernel that writes the cache can normalize each head, and gets the weights for that. A norm across all
+        // heads is applied here instead.
         let norms = match &op.qk_norm {
             Some(norms) if op.norms_all_heads() => {
                 // The buffers of the queries and of the output are still free.
@@ -353,7 +358,7 @@ impl CudaExecutor<'_> {
         let cache = self.kv_cache.tensors(index);
         let counter = Span::of(&step.counter)?;
         let layer = self.kv_cache.layer(index);
-        let fallback = |path: FastPath| tables.plain.as_ref().filter(|_| !path.is_enabled());
+        let fallback = |path: FastPath| if path.is_enabled() { None } else { tables.plain.as_ref() };
 
         if let Some(rows) = fallback(FastPath::KvStore) {
             let per_head = op.qk_norm.as_ref().filter(|_| norms.is_some());

@@ -50,6 +50,8 @@ impl CudaExecutor<'_> {
             let layer = numbering.next(op);
             let output = match op {
                 Op::Attention(op) => self.attend(op, params, layer, x, &latents, &access),
+                // The only linear op that calls the hook is MLA's up projection. Its input is the latents, which the
+                // following attention op writes to the cache.
                 Op::Linear(_) => {
                     latents = x.shallow_clone();
                     Ok(None)
@@ -76,7 +78,8 @@ impl CudaExecutor<'_> {
         Ok(is_last.then(|| residual.index_select(0, &packed.last)))
     }
 
-    /// For each KV head of these tokens, given as a slot and an index in it, its row in a layer's cache viewed as `[…, dim]`.
+    /// The rows that hold some tokens in a layer's cache, when the cache is viewed as `[…, dim]`. A token is given as
+    /// its slot and its index in that slot, and has one row per KV head.
     pub(super) fn cache_rows(&self, group: usize, tokens: impl IntoIterator<Item = (usize, usize)>) -> Tensor {
         let shape = self.layout.shape;
         let device = self.model.device();
@@ -108,7 +111,9 @@ impl CudaExecutor<'_> {
         }
     }
 
-    /// Writes the keys and values of `qkv`, or the `latents` of MLA, into the KV cache, and attends over it if the pass has a plan for it.
+    /// Writes the keys and values of `qkv`, or the `latents` of MLA, into the KV cache, after copying any shared
+    /// prefixes. Then attends over the cache. Returns `None` if no chunk continues a cached sequence, in which case the
+    /// training executor computes the attention itself.
     fn attend(
         &self,
         op: &AttentionOp,

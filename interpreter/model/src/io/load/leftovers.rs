@@ -11,7 +11,7 @@ use super::{Checkpoint, VALUE_HEAD, full_name};
 use crate::fault::Result;
 use crate::io::checkpoint_tensor::weight_paths;
 
-/// The beginnings of files that repeat the weights in another format, or that hold a trainer's state.
+/// Name prefixes of files that repeat the weights in another format, or that hold a trainer's state.
 const HARMLESS_FILES: [&str; 8] =
     ["consolidated", "openvino", "optimizer", "pytorch_model", "rng_state", "scaler", "scheduler", "training_args"];
 
@@ -40,6 +40,8 @@ impl Checkpoint {
         let (value_head, mtp) = self.skipped.iter().cloned().partition(|name| name.starts_with(VALUE_HEAD));
         let mut leftovers = Leftovers { mtp, value_head, ..Leftovers::default() };
 
+        // If the model is saved as a bare decoder, the tensors outside it are dropped, and are listed under `mtp`.
+        // Otherwise only those are left over that the vision tower does not read.
         let others = self.others.iter().map(|tensor| tensor.name.clone());
         if self.config.composite.is_some_and(|class| class.saved == Saved::Decoder) {
             leftovers.mtp.extend(others);

@@ -11,11 +11,12 @@ use crate::{Dtype, ModelShard, ParameterMap, Rectangle};
 /// SmolLM2-135M, and 0.136 in SmolLM2-135M-Instruct.
 const EQUAL_ROWS: f64 = 0.05;
 
-/// Reserved tokens are adjacent, or pad the vocabulary. This many ids on either side of a token, and at the end, are compared.
+/// Only rows within this many ids of a given token, or of the end of the vocabulary, are compared. Reserved tokens lie
+/// there: they have adjacent ids, or pad the vocabulary.
 const NEIGHBOURS: i64 = 256;
 
 impl Checkpoint {
-    /// For each token, the number of nearby tokens that the LM head cannot tell from it.
+    /// For each of `tokens`, counts the other tokens whose row of the LM head is nearly equal to its own.
     pub fn equal_head_rows(&self, tokens: &[u32]) -> Result<Vec<usize>> {
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         let head = layout.table(Table::Head).expect("a whole model has a head");
@@ -26,7 +27,9 @@ impl Checkpoint {
             *id >= vocabulary - NEIGHBOURS || tokens.iter().any(|token| (i64::from(*token) - id).abs() <= NEIGHBOURS)
         };
         let ids = Vec::from_iter((0..vocabulary).filter(is_near));
-        let rows = match self.location(&head.name).filter(|_| !is_changed) {
+        // Only the compared rows are read, unless an adapter has to be merged into the head first.
+        let unchanged_head = if is_changed { None } else { self.location(&head.name) };
+        let rows = match unchanged_head {
             None => self.whole_parameter(head, Dtype::F32)?.index_select(0, &Tensor::from_slice(&ids)),
             Some(location) => {
                 let runs = ids.chunk_by(|a, b| a + 1 == *b).map(|run| {
@@ -41,6 +44,7 @@ impl Checkpoint {
             let row = rows.get(index as i64);
             let distances = (&rows - &row).linalg_norm(2.0, [1i64].as_slice(), false, Kind::Float);
             let equal = distances.le_tensor(&(row.norm() * EQUAL_ROWS)).sum(Kind::Int64).int64_value(&[]);
+            // The token's own row does not count.
             (equal as usize).saturating_sub(1)
         };
         Ok(tokens.iter().map(|token| ids.binary_search(&i64::from(*token)).map_or(0, count_equal)).collect())

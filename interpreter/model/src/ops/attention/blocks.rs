@@ -2,6 +2,10 @@
 //!
 //! Queries are gathered into blocks of equal length, each with the keys that it may see. Query heads that share a KV head
 //! become further queries of it, so keys are never repeated. Responses of unequal length in one block are padded.
+//!
+//! A *branch* is a range of packed tokens, such as a response, that attends causally to itself and to a prefix of
+//! earlier tokens, such as its prompt. Under context parallelism, the argument `gathered` holds the keys and values of
+//! all ranks; otherwise they are read from `qkv`.
 
 use std::ops::Range;
 
@@ -12,13 +16,15 @@ use tch::{Device, Kind, Tensor};
 use super::{first_query, keys_and_values};
 use crate::ops::wide;
 
-/// Most queries of a block along the sequence.
+/// The maximum number of consecutive queries in a block.
 const MAX_QUERIES: i64 = 256;
-/// Most scores of a block over all heads.
+/// The maximum number of attention scores of a block, over all heads.
 const MAX_SCORES: i64 = 1 << 23;
-/// Fewest queries of a block of a long response, even beyond [`MAX_SCORES`], since each block gathers all its keys.
+/// A long response is split into blocks of at least this many queries, even if they exceed [`MAX_SCORES`]. Each block
+/// copies all its keys, so smaller ones would be slow.
 const MIN_QUERIES: i64 = 32;
-/// Most keys of a block that saves its probabilities. Beyond that they would outgrow the other activations, and are recomputed.
+/// A block with at most this many keys saves its probabilities for the backward pass. With more keys they would outgrow
+/// the other activations, and are recomputed.
 const MAX_SAVED_KEYS: i64 = 512;
 
 /// The blocks of one packed batch.
@@ -87,7 +93,7 @@ impl BlockAttention {
             }
 
             // Short branches are batched, longest first.
-            short_spans.sort_by_key(|span| span.start - span.end);
+            short_spans.sort_by_key(|span| std::cmp::Reverse(span.end - span.start));
             while let Some(longest) = short_spans.first().map(|span| span.end - span.start) {
                 let scores = shape.heads as i64 * longest * (prefix.len() as i64 + longest);
                 // Unequal lengths share a block while at most a quarter of it is padding.

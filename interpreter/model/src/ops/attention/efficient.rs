@@ -1,6 +1,12 @@
 //! Attention over a prefix tree by libtorch's memory-efficient kernels, where a GPU has no FlashAttention for the dtype.
 //!
-//! Each branch is a sequence with a copy of its prefix. The calls are as large as those copies and the kernels' padding allow.
+//! A *branch* is a range of packed tokens, such as a response, that attends causally to itself and to a prefix of
+//! earlier tokens, such as its prompt. The kernels cannot share a prefix, so each branch gets a copy of its prefix's
+//! keys. To bound the memory of these copies and of the kernels' padding, the branches are divided over several kernel
+//! calls.
+//!
+//! Under context parallelism, the argument `gathered` holds the keys and values of all ranks; otherwise they are read
+//! from `qkv`.
 
 use std::ops::Range;
 
@@ -14,9 +20,9 @@ use super::{first_query, keys_and_values};
 use crate::ops::expect_kernel;
 use crate::ops::function::concatenated;
 
-/// The most keys of a call, relative to those of the pass.
+/// A call has at most this many times as many keys as the pass, copies included.
 const MAX_KEY_RATIO: f64 = 1.5;
-/// The most queries of a call when each sequence is padded to the longest, relative to those of the pass.
+/// A call has at most this many times as many queries as the pass, when each sequence is padded to the longest.
 const MAX_PADDING_RATIO: usize = 4;
 
 /// The calls of one packed batch. Together they have every query once, in packed order.

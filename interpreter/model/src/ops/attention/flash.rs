@@ -1,11 +1,15 @@
 //! Attention over a prefix tree by varlen FlashAttention, as cascade attention (Ye et al., 2024).
 //!
-//! Consecutive branches with a common prefix, such as the responses to a prompt, are one sequence of queries over that prefix,
-//! without a mask. Each branch is causal over its remaining keys, and the two results are merged by their log-sum-exp.
+//! A *branch* is a range of packed tokens, such as a response, that attends causally to itself and to a prefix of
+//! earlier tokens, such as its prompt. A *run* is several consecutive branches with a common prefix. Attention is
+//! computed in two parts, which are merged by their log-sum-exp:
 //!
-//! The causal call needs a copy of all other keys: a prefix that is short beside its branches, the first words that only
-//! some responses have in common, and the end of a prefix that a sliding window moves over. It runs in chunks that bound those
-//! copies.
+//! * In the *shared* call, all queries of a run attend to the common prefix, without a mask.
+//! * In the *causal* calls, each branch attends to its remaining keys.
+//!
+//! Keys of a prefix that the shared call does not cover are copied for each branch. That happens if the prefix is short
+//! relative to its branches, if only some responses have it in common, or if a sliding window moves over it. The causal
+//! part is split into several calls to bound the memory of these copies.
 
 use std::ops::Range;
 
@@ -123,7 +127,9 @@ impl FlashAttention {
         for (index, call) in self.causal.iter().chain(&self.shared).enumerate() {
             let [d_q, d_k, d_v] = gradients(call);
             let mut d_queries = rows(&d_qkv, &call.queries).narrow(1, 0, queries);
-            if index < self.causal.len() {
+            // The causal calls write each query's gradient once, and the shared call then adds to it.
+            let is_causal = index < self.causal.len();
+            if is_causal {
                 d_queries.copy_(&d_q);
             } else {
                 d_queries += d_q;
@@ -177,7 +183,8 @@ impl FlashCall {
     }
 }
 
-/// The causal sequences, and those over shared prefixes. Queries between two of the latter are a sequence without keys.
+/// Divides the attention of `branches` into the sequences of the causal calls and those of the shared call. The queries
+/// of a call must be consecutive, so a gap between two runs becomes a shared sequence without keys.
 fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
     // A call without a mask has no window either.
     let fits_window = |branch: &Branch| branch.position() + branch.tokens.len() <= window;
@@ -186,7 +193,8 @@ fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
         .map(|pair| if pair.iter().all(fits_window) { common_prefix(&pair[0], &pair[1]) } else { 0 });
 
     let mut shared = Vec::<Sequence>::new();
-    let mut skipped = vec![0; branches.len()];
+    // For each branch, the number of leading keys that the shared call covers.
+    let mut shared_keys = vec![0; branches.len()];
     for (run, prefix) in runs(branches, &Vec::from_iter(common), 0..branches.len()) {
         let queries = branches[run.start].tokens.start..branches[run.end - 1].tokens.end;
         if let Some(last) = shared.last()
@@ -196,7 +204,7 @@ fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
         }
         let keys = branches[run.start].seen().take(prefix).collect();
         shared.push(Sequence { queries, keys });
-        skipped[run].fill(prefix);
+        shared_keys[run].fill(prefix);
     }
 
     let mut causal = Vec::<Sequence>::new();
@@ -205,7 +213,7 @@ fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
         let continues = branch
             .before
             .last()
-            .is_some_and(|parent| i > 0 && parent.end == branch.tokens.start && skipped[i - 1] == skipped[i]);
+            .is_some_and(|parent| i > 0 && parent.end == branch.tokens.start && shared_keys[i - 1] == shared_keys[i]);
         if continues && let Some(last) = causal.last_mut() {
             last.queries.end = branch.tokens.end;
             last.keys.extend(branch.tokens.clone());
@@ -215,7 +223,7 @@ fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
         let masked_keys = (branch.position() + 1).saturating_sub(window);
         causal.push(Sequence {
             queries: branch.tokens.clone(),
-            keys: branch.seen().skip(skipped[i].max(masked_keys)).collect(),
+            keys: branch.seen().skip(shared_keys[i].max(masked_keys)).collect(),
         });
     }
     [causal, shared]
@@ -239,9 +247,9 @@ fn runs(branches: &[Branch], common: &[usize], among: Range<usize>) -> Vec<Run> 
 
     let saved_copies = |(run, prefix): &Run| (run.len() - 1) * prefix;
     let tokens = branches[among.end - 1].tokens.end - branches[among.start].tokens.start;
-    let whole = (among, prefix);
-    if saved_copies(&whole) > (tokens / TOKENS_PER_COPY).max(nested.iter().map(saved_copies).sum()) {
-        vec![whole]
+    let single_run = (among, prefix);
+    if saved_copies(&single_run) > (tokens / TOKENS_PER_COPY).max(nested.iter().map(saved_copies).sum()) {
+        vec![single_run]
     } else {
         nested
     }

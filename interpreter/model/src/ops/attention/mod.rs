@@ -59,7 +59,8 @@ pub struct SavedAttention {
 }
 
 impl PackedAttention {
-    /// With a `context`, the rows of `branches` are gathered rows, and their tokens are this rank's.
+    /// Chooses the backend and plans the attention of `branches`. Under context parallelism, the branches hold this
+    /// rank's tokens, numbered by their rows in the all-gathered keys.
     pub fn new(
         shape: AttentionConfig,
         branches: &[Branch],
@@ -195,8 +196,11 @@ impl PackedAttention {
 }
 
 impl Model {
-    /// The prefixes that the sequences of a pass share. An MoE's balance loss counts the tokens of every response, a gated
-    /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention copies each branch's prefix.
+    /// Which prefixes the sequences of a pass share. By default any common prefix is computed once, with these limits:
+    ///
+    /// * A gated DeltaNet passes its state on only at the end of a branch, so it shares only entire prompts.
+    /// * A GPU without FlashAttention copies the prefix of each branch, so it does the same.
+    /// * An MoE shares no response tokens, since its load-balancing loss counts the tokens of every response.
     pub fn sharing(&self) -> PrefixSharing {
         let config = &self.config;
         let kind = self.flat.kind();
@@ -237,7 +241,7 @@ fn keys_and_values(shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tens
     gathered.map_or_else(local, Tensor::shallow_clone)
 }
 
-/// The row of the first query among the keys.
+/// The row among the keys of the token that is the first query. It is 0 except under context parallelism.
 fn first_query(branches: &[Branch]) -> i64 {
     branches.first().map_or(0, |branch| branch.tokens.start as i64)
 }

@@ -10,6 +10,10 @@ use crate::ops::linear::{GradBuffer, Weight};
 use crate::ops::rope::RopeTables;
 use crate::ops::{Mode, expect_kernel, norm, variant};
 
+/// The directions of [`RopeTables::rotate`]. The gradient of a rotation is the inverse rotation.
+const FORWARD: f64 = 1.0;
+const INVERSE: f64 = -1.0;
+
 /// Queries and keys before their norms, one row per application of a norm.
 pub(crate) type Unnormed = [Tensor; 2];
 
@@ -39,11 +43,12 @@ pub fn forward(
             rows
         })
     });
-    rope.rotate(op, qkv, 1.0);
+    rope.rotate(op, qkv, FORWARD);
     unnormed
 }
 
-/// Turns the gradient of the result into that of the input, and accumulates those of the norms.
+/// Overwrites `d_qkv`, the gradient of the output, with the gradient of the input. Accumulates the gradients of the
+/// norms' weights into `grads`.
 pub fn backward(
     op: &AttentionOp,
     (params, grads): (&[Weight], &[GradBuffer]),
@@ -52,7 +57,7 @@ pub fn backward(
     d_qkv: &mut Tensor,
 ) {
     let Some((norms, unnormed)) = op.qk_norm.as_ref().zip(unnormed) else {
-        return rope.rotate(op, d_qkv, -1.0);
+        return rope.rotate(op, d_qkv, INVERSE);
     };
 
     if let Some(fused) = fused(op, params, rope, d_qkv)
@@ -65,7 +70,7 @@ pub fn backward(
         return;
     }
 
-    rope.rotate(op, d_qkv, -1.0);
+    rope.rotate(op, d_qkv, INVERSE);
     for (i, mut part) in queries_and_keys(&op.shape, d_qkv).into_iter().enumerate() {
         let d_normed = part.reshape_as(&unnormed[i]).copy();
         let mut d_rows = d_normed.zeros_like();

@@ -46,7 +46,8 @@ impl LmHead<'_> {
         for (start, width) in self.vocabulary_chunks(rows) {
             let logits = self.chunk_logits(hidden, start, width, saved.truncation.as_ref());
             saved.distributions.fold(&logits, self.first + start)?;
-            if (start + width) * rows <= self.kept {
+            let logits_so_far = (start + width) * rows;
+            if logits_so_far <= self.kept {
                 saved.logits.push(logits);
             }
         }
@@ -70,6 +71,7 @@ impl LmHead<'_> {
     ) -> Result<Tensor, KernelError> {
         let rows = hidden.size()[0];
         let kind = hidden.kind();
+        // The active rows are those where either gradient is not zero.
         let active = d_logp.logical_or(d_entropy.unwrap_or(d_logp)).nonzero().view(-1);
         let active_rows = |tensor: &Tensor| {
             if active.size() == [rows] { tensor.shallow_clone() } else { tensor.index_select(0, &active) }

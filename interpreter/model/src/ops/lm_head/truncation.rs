@@ -14,7 +14,8 @@ use crate::sizes::SIZES;
 /// The logit of a removed token. Its probability is 0, and unlike −∞ it gives no NaN in an entropy.
 const REMOVED: f64 = -1e9;
 
-/// The margin below the threshold of min-p, which equals the largest logit at a `min_p` of 1.
+/// A margin for rounding errors that is subtracted from the threshold of min-p. At a `min_p` of 1 the threshold equals
+/// the largest logit, which must still be kept.
 const ROUNDING: f64 = 1e-5;
 
 /// The factor by which the candidates grow for rows in which they fall short of top-p.
@@ -56,6 +57,7 @@ impl LmHead<'_> {
         Some(Truncation { thresholds: self.thresholds(hidden, filters, candidates), targets: targets.unsqueeze(1) })
     }
 
+    /// The threshold of each row, `[rows, 1]`, computed for a bounded number of rows at a time.
     fn thresholds(&self, hidden: &Tensor, filters: Rule, candidates: i64) -> Tensor {
         let count = candidates.min(self.vocabulary);
         // A chunk of logits is then much wider than the candidates that are merged with it.
@@ -64,10 +66,14 @@ impl LmHead<'_> {
         Tensor::cat(&Vec::from_iter(parts), 0)
     }
 
+    /// Finds each row's threshold among its `count` largest logits, the candidates. Each filter gives a threshold, and
+    /// the highest applies.
     fn thresholds_among(&self, hidden: &Tensor, filters: Rule, count: i64) -> Tensor {
+        // One more logit is needed for the midpoint below the last candidate.
         let (sorted, lse) = self.largest(hidden, count + 1);
         let likeliest = sorted.narrow(1, 0, count);
         let midpoints = (&likeliest + sorted.narrow(1, 1, count)) / 2.0;
+        // Min-p keeps p ≥ min_p · p_max, that is, logit ≥ largest logit + temperature · ln(min_p).
         let mut floor = sorted.narrow(1, 0, 1) + self.temperature * filters.min_p.unwrap_or(0.0).ln() - ROUNDING;
         if filters.top_k.is_some() {
             floor = floor.maximum(&midpoints.narrow(1, -1, 1));
@@ -76,6 +82,7 @@ impl LmHead<'_> {
         let Some(p) = filters.top_p else {
             return floor;
         };
+        // Top-p keeps candidates until their cumulative probability reaches p. After top-k it is renormalized first.
         let mut mass = (likeliest / self.temperature - lse).exp().cumsum(1, None);
         if filters.top_k.is_some() {
             mass = &mass / mass.narrow(1, -1, 1);
