@@ -53,7 +53,7 @@ pub struct Compiled {
     pub task: Option<FileId>,
 }
 
-/// Checks a program and lowers it. Deterministic, and total on all texts.
+/// Checks a program and lowers it. The result is deterministic, and no text makes it panic.
 pub fn compile(request: &Request) -> Compiled {
     let mut sema = Sema::new(stem(request.name), request.load);
     sema.add_module(request.name, request.text);
@@ -90,15 +90,16 @@ pub fn compile(request: &Request) -> Compiled {
         (Some(graph), sources)
     };
 
+    // Drop the lints that an `allow` comment silences.
     for file in &user_files {
         diagnostics = crate::lint::allow(file, &sources, diagnostics);
     }
-    // An `allow` in a task may be meant for another algorithm.
+    // An `allow` in a task is never reported as useless, since another algorithm may need it.
     diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != task);
     override_problems.retain(|problem| diagnostics.contains(&problem.diagnostic));
 
     let failed = diagnostics.iter().any(|d| d.level == Level::Error);
-    let graph = graph.filter(|_| !failed);
+    let graph = if failed { None } else { graph };
     diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
     Compiled {
         sources,

@@ -97,7 +97,8 @@ impl State {
     }
 }
 
-/// The text with the fixes of `fixable`, if that improves it.
+/// Applies the fixes of `fixable` and checks the text again. Returns the new state and the number of fixes applied, or
+/// `None` if the result breaks one of the three conditions at the top of this file.
 fn try_fixes(state: &State, fixable: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
     let applied = apply(&state.text, FileId(0), fixable)?;
     let next = State::new(&applied.text, check(&applied.text));
@@ -107,6 +108,7 @@ fn try_fixes(state: &State, fixable: &[Diagnostic], check: &dyn Fn(&str) -> Vec<
     let after = next.errors();
     let has_more_errors = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
 
+    // Each applied fix must remove one diagnostic. They are counted, since the same message may occur several times.
     let is_targeted = |d: &&Diagnostic| fixable.iter().any(|target| is_same_problem(target, d));
     let remaining = next.diagnostics.iter().filter(is_targeted).count();
     let are_resolved = remaining + applied.count <= state.diagnostics.iter().filter(is_targeted).count();

@@ -22,8 +22,10 @@ pub(crate) fn tex_command(text: &str) -> Option<&'static str> {
     Some(name.trim_end_matches(['\\', '{']))
 }
 
-/// A TeX command whose backslash is read as an escape.
+/// Finds a TeX command whose backslash is read as an escape: `\boxed` matches a word boundary and then `oxed`.
 pub(crate) fn tex_mistake(pattern: &str) -> Option<Mistake> {
+    // Doubled backslashes are correct, so they are skipped. An ordinary string literal has already turned the `\t` of
+    // `\text` and the `\r` of `\right` into control characters, so those are spelled out again.
     let escapes = pattern.replace("\\\\", "").replace('\t', "\\t").replace('\r', "\\r");
     let command = escapes.match_indices('\\').find_map(|(at, _)| tex_command(&escapes[at..]))?;
     Some(Mistake {
@@ -59,11 +61,14 @@ pub(crate) fn mistake(pattern: &str, hir: &Hir) -> Option<Mistake> {
     let spans_lines = |index: usize| {
         let before = parts[..index].iter().rev().find_map(|part| literal(part)).unwrap_or_default().to_lowercase();
         let tag = &before[before.rfind('<').unwrap_or(0)..];
-        let starts_anchored = is_anchor(0, Look::Start) && (index == 1 || tag.starts_with("</"));
+        let follows_start_anchor = is_anchor(0, Look::Start) && index == 1;
+        let follows_closing_tag = tag.starts_with("</");
+        let is_inside_long_tag = LONG_TAGS.iter().any(|long| tag.starts_with(long));
         is_single_line_wildcard(parts[index])
             && consumes_text(&parts[index + 1..])
-            && (starts_anchored || tag.starts_with("</") || LONG_TAGS.iter().any(|long| tag.starts_with(long)))
+            && (follows_start_anchor || follows_closing_tag || is_inside_long_tag)
     };
+    // A deliberate `[^\n]` parses to the same class as `.`, so a pattern with a negated class is not reported.
     if !pattern.contains("[^") && (0..parts.len()).any(spans_lines) {
         return report(
             "`.` stops at a line break, so this fails on text of several lines",
@@ -124,7 +129,8 @@ pub(crate) fn capture_mistake(hir: &Hir) -> Option<Mistake> {
     Some(Mistake { message: message.into(), help: help.into() })
 }
 
-/// The literal text that every match contains, with the classes that have letters of one case only.
+/// Concatenates the literal text that every match must contain. A class of only lowercase or only uppercase letters,
+/// such as `[A-D]`, is included too, since it also requires a letter case.
 pub(crate) fn required_text(hir: &Hir) -> String {
     let text = |part: &Hir| match part.kind() {
         HirKind::Repetition(repeated) if repeated.min > 0 => Some(required_text(&repeated.sub)),
@@ -161,6 +167,6 @@ fn is_single_line_wildcard(hir: &Hir) -> bool {
     let HirKind::Class(Class::Unicode(class)) = repeated.sub.kind() else {
         return false;
     };
-    repeated.max.is_none()
-        && class.iter().map(|range| (range.start(), range.end())).eq([('\0', '\t'), ('\u{b}', char::MAX)])
+    let all_but_newline = [('\0', '\t'), ('\u{b}', char::MAX)];
+    repeated.max.is_none() && class.iter().map(|range| (range.start(), range.end())).eq(all_but_newline)
 }

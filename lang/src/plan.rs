@@ -24,6 +24,7 @@ pub struct Planned {
 pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Planned {
     let mut sema = Sema::new(&graph.name, request.load);
     sema.sources = sources.clone();
+    // The plan's text takes the place of the program, as module 0.
     sema.add_module(request.name, request.text);
     sema.add_prelude();
     sema.overrides = request.overrides.to_vec();
@@ -64,12 +65,12 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     // Drop the lints that an `allow` comment silences.
     let text = sema.sources.get(file.id);
     diagnostics.retain(|d| {
-        let line = d.span().filter(|s| s.file == file.id);
-        let line = line.map(|s| text.line_column(s.lo).0);
+        let span_in_plan = d.span().filter(|s| s.file == file.id);
+        let line = span_in_plan.map(|s| text.line_column(s.lo).0);
         d.is_language_error() || !line.is_some_and(|line| lint::allowed(text, line, &d.code))
     });
 
     diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
     let failed = diagnostics.iter().any(|d| d.level == Level::Error);
-    Planned { place: place.filter(|_| !failed), sources: sema.sources, diagnostics }
+    Planned { place: if failed { None } else { place }, sources: sema.sources, diagnostics }
 }

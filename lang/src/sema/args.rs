@@ -113,8 +113,16 @@ impl Sema<'_> {
         Some(matched)
     }
 
-    /// L016: a param or a column that is named like one parameter but passed in the position of another.
+    /// Warns (L016) about a positional argument that is named like another parameter of the callee, as in `f(high,
+    /// low)` for `fn f(low, high)`.
+    ///
+    /// A param of the program is reported if the two arguments are swapped, or if the parameter of its name gets no
+    /// argument. A column is reported only if they are swapped.
     pub(crate) fn misplaced_arguments(&mut self, callee: &Name, args: &[Arg], slots: &[Slot], env: &Env) {
+        if env.module != PROGRAM {
+            return;
+        }
+
         let name_at = |i: usize| match args.get(i) {
             Some(Arg { label: None, value: Expr { kind: ExprKind::Name(name), .. }, .. }) => Some(name.as_str()),
             _ => None,
@@ -123,17 +131,17 @@ impl Sema<'_> {
             let Some(expected_position) = slots.iter().position(|slot| slot.name == given).filter(|at| *at != i) else {
                 return false;
             };
-            let is_given = args
+            let is_expected_slot_filled = args
                 .iter()
                 .enumerate()
                 .any(|(position, arg)| arg.label.as_ref().map_or(position == expected_position, |l| l.text == given));
             let is_swap = name_at(expected_position) == Some(slots[i].name);
             let is_column = self.datasets().any(|data| data.columns.iter().any(|c| c.name == given));
-            self.is_param(given) && (is_swap || !is_given) || is_column && is_swap
+            (self.is_param(given) && (is_swap || !is_expected_slot_filled)) || (is_column && is_swap)
         };
 
         let mut named = (0..args.len()).filter_map(|i| Some((i, name_at(i)?)));
-        if let Some((i, given)) = named.find(|(i, given)| env.module == PROGRAM && is_misplaced(*i, given)) {
+        if let Some((i, given)) = named.find(|(i, given)| is_misplaced(*i, given)) {
             let message =
                 format!("`{given}` is passed as `{}`, but `{}` has an argument `{given}`", slots[i].name, callee.text);
             self.report(
@@ -201,6 +209,7 @@ impl Sema<'_> {
         let message = format!("`{}` takes {}; {given}", callee.text, show_slots(slots));
         let error = Diagnostic::error(code, span, message);
 
+        // Find the required slots that are left after the labelled and the positional arguments are assigned.
         let mut positional_count = args.iter().filter(|a| a.label.is_none()).count();
         let is_labelled = |name: &str| {
             let mut labels = args.iter().filter_map(|a| a.label.as_ref());
@@ -314,7 +323,7 @@ impl Sema<'_> {
     pub(crate) fn keyword<T: Copy>(&mut self, expr: &Expr, option: &str, choices: [(&str, T); 2]) -> Option<T> {
         let is_known = |word: &str| choices.iter().any(|(name, _)| *name == word);
         let given = match &expr.kind {
-            // An item of the program may have the same name.
+            // The keyword wins, even if an item of the program has the same name.
             ExprKind::Name(name) if is_known(name) => name.clone(),
             _ => self.word(expr, option)?,
         };

@@ -7,7 +7,8 @@ use crate::graph::{Assertion, Const, Elem, Scope};
 use super::{Env, Sema};
 
 impl Sema<'_> {
-    /// The assertion that the run checks; none if its condition is a constant, which is checked here.
+    /// Lowers an `assert` to the assertion that the run checks. A constant condition is checked at once, and gives
+    /// `None`.
     pub(super) fn assertion(&mut self, written: &Expr, message: Option<&Expr>, env: &mut Env) -> Option<Assertion> {
         let span = written.span;
         let mut condition = self.expr(written, env)?;
@@ -38,6 +39,7 @@ impl Sema<'_> {
             None => {}
         }
 
+        // Outside `train`, the condition gets a node of its own, so that the model updates can wait for it.
         if self.train_block.is_none() {
             let text = format!("assert {}", self.graph.assertions.len() + 1);
             condition = self.add_map_node(&Name { text, span }, condition, span);

@@ -1,4 +1,8 @@
 //! Axes: broadcasting by name, and resolution of axis arguments.
+//!
+//! A *ragged* axis, such as the tokens `T`, has its own length for each element of its *parents*, such as `[B, G]`. A
+//! *selection* is an axis that `rows`, `pick` or `top` derives from another one. Its *origin* is the axis before any
+//! selection.
 
 use crate::ast::{Expr, ExprKind};
 use crate::diag::{Code, Diagnostic};
@@ -44,8 +48,11 @@ impl Sema<'_> {
         axes
     }
 
-    /// Broadcasts `operands`, each with its span, and returns the result's axes. An operand over all rows is narrowed
-    /// to the row subset of another operand.
+    /// Broadcasts `operands` against each other, and returns the union of their axes.
+    ///
+    /// The operands are rewritten in place: they are narrowed to the row subsets that other operands have, and values
+    /// per step get a common layout. Fails if they have two ragged axes, two selections of one axis, or rows of two
+    /// datasets.
     pub(crate) fn join_axes(&mut self, operands: &mut [(ExprRef, Span)], span: Span) -> Option<Vec<AxisId>> {
         self.narrow(operands);
         self.align_steps(operands);
@@ -142,7 +149,8 @@ impl Sema<'_> {
         )
     }
 
-    /// Resolves an axis argument such as `T` or `[B, G]`; `operand` is the value that must have these axes.
+    /// Resolves an axis argument such as `T` or `[B, G]`. `operand` is the value that must have these axes. `verb` is
+    /// for messages, as "reduced over" is in "it cannot be reduced over `T`".
     pub(crate) fn axes_argument(
         &mut self,
         arg: &Expr,
@@ -186,7 +194,7 @@ impl Sema<'_> {
                     Some(Val::Poison) => None,
                     Some(_) => self.not_an_axis(arg, operand),
                     None => match operand {
-                        Some(x) if self.resolves(name, env) => self.not_an_axis(arg, Some(x)),
+                        Some(x) if self.is_item(name, env) => self.not_an_axis(arg, Some(x)),
                         Some(_) if self.may_be_unparsed(name, env) => None,
                         Some(x) => self.no_such_axis(name, arg.span, x, verb),
                         None => self.unknown_name(name, arg.span, env),
@@ -198,7 +206,7 @@ impl Sema<'_> {
         }
     }
 
-    fn resolves(&self, name: &str, env: &Env) -> bool {
+    fn is_item(&self, name: &str, env: &Env) -> bool {
         self.item(name, env.module).is_some()
     }
 
@@ -297,7 +305,9 @@ impl Sema<'_> {
 
     /// Checks that `axes` is a single axis that is not ragged, and returns its size, or `usize::MAX` if that is unknown.
     pub(crate) fn single_fixed_axis(&mut self, name: &str, axes: &[AxisId], span: Span) -> Option<usize> {
-        if self.batches().iter().any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some()) {
+        let is_pool_rows =
+            self.batches().iter().any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some());
+        if is_pool_rows {
             let error = Diagnostic::error(
                 Code::WrongKindOfAxis,
                 span,
@@ -345,7 +355,8 @@ impl Sema<'_> {
             return Some(axis);
         }
         if self.is_standalone {
-            // The expression is lowered again with this axis as a sequence.
+            // In `rlhf eval`, a fixed axis may stand for tokens. Record it, so that the caller lowers the expression
+            // again with this axis as a ragged one.
             self.sequences.insert(axis);
             return Some(axis);
         }

@@ -11,7 +11,7 @@ use super::{Batch, Def, Env, LocalKind, PROGRAM, Sema, Val, nearest};
 impl Sema<'_> {
     /// Lowers `d[B: 4] where level <= stage`. `None` if the body cannot be checked.
     pub(crate) fn batch(&mut self, batch: &ast::Batch, span: Span, env: &mut Env) -> Option<()> {
-        // In `[batch]` the size has no axis name, so the body lacks that axis.
+        // A common mistake is `d[batch]` for `d[B: batch]`. The name is then a size, and must not be bound as an axis.
         let is_bare_size = |binder: &&AxisBinder| binder.size.is_none() && self.is_param(&binder.name.text);
         let bare_size = batch.axes.first().filter(is_bare_size);
         let size = match &batch.axes[..] {
@@ -41,11 +41,12 @@ impl Sema<'_> {
 
         // After a wrong size is reported, the body is still checked.
         let size = AxisSize::Fixed(size.unwrap_or(1));
-        let name = batch.axes.first().map(|binder| &binder.name).filter(|_| bare_size.is_none());
+        let name = if bare_size.is_some() { None } else { batch.axes.first().map(|binder| &binder.name) };
         env.has_unparsed_axes |= name.is_none();
         let loaded = self.load_rows(data, name, size, span, env)?;
 
-        // A condition sees only the columns of its own dataset.
+        // `where`, `by` and `weight` see only the columns of their own dataset, so the other batches are hidden
+        // meanwhile.
         let all_batches = std::mem::replace(&mut self.body.as_mut()?.batches, vec![loaded]);
         let condition = batch.filter.as_ref().and_then(|e| self.filter(e, loaded, env));
         let condition = self.with_task_filter(condition, loaded, batch.over.span);
@@ -171,7 +172,7 @@ impl Sema<'_> {
         Some(candidates.first()?.1)
     }
 
-    /// The batch that `maths` of `maths.question` names.
+    /// The batch of the dataset that `base` names, as `maths` does in `maths.question`.
     pub(crate) fn named_batch(&self, base: &Expr, env: &Env) -> Option<Batch> {
         let ExprKind::Name(name) = &base.kind else {
             return None;
@@ -240,7 +241,7 @@ impl Sema<'_> {
                 Op::Reduce { .. } | Op::Keyed { .. } | Op::JoinAlong(_) | Op::Pick(_) | Op::Top { .. } | Op::Index(_)
             )
         });
-        let has_calls = self.nodes.len() > batch.load + 1;
+        let has_calls = self.has_nodes_after_load(batch);
         if compares_rows || has_calls || self.ty(condition).axes != [batch.rows] {
             let error = Diagnostic::error(
                 Code::Misplaced,
@@ -259,7 +260,7 @@ impl Sema<'_> {
         let x = self.expr(expr, env)?;
         self.check_number(&word.text, x, expr.span)?;
 
-        let has_calls = self.nodes.len() > batch.load + 1;
+        let has_calls = self.has_nodes_after_load(batch);
         if has_calls || self.ty(x).axes.iter().any(|a| *a != batch.rows) {
             let error = Diagnostic::error(
                 Code::Misplaced,
@@ -269,6 +270,11 @@ impl Sema<'_> {
             return self.fail(error.help("keep rewards in a state per row; `weight` draws at random by itself"));
         }
         Some(if word.text == "by" { Priority::Score(x) } else { Priority::Weight(x) })
+    }
+
+    /// Whether a node was added after the batch's `Load`. On the `step` line, that means a call such as a reward.
+    pub(super) fn has_nodes_after_load(&self, batch: Batch) -> bool {
+        self.nodes.len() > batch.load + 1
     }
 
     pub(super) fn is_param(&self, name: &str) -> bool {

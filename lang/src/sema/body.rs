@@ -90,7 +90,8 @@ impl Sema<'_> {
             self.graph.order = RowOrder::Data;
         }
 
-        // Both options may be written if `iterations:` is a param. It wins unless it is 0.
+        // Both options may be written if `iterations:` is a param. If that param is 0, `epochs:` sets the length.
+        // Otherwise `iterations:` does, and `epochs:` is only checked for errors.
         let length = match [iterations_arg, epochs_arg] {
             [Some(n), epochs @ Some(_)] if self.is_switched_off(n) => [None, epochs],
             [Some(n), Some(epochs)] if self.names_param(n) => {
@@ -138,7 +139,8 @@ impl Sema<'_> {
         self.train_block.as_ref().is_some_and(|train| !train.block.range().contains(&(first.lo as usize)))
     }
 
-    /// Whether `name` may be bound here. Reports E011 if it is taken.
+    /// Whether `name` may be bound here. Reports E011 if a local, a column or an item has that name. A `train` block
+    /// may shadow a binding of the step, with a warning.
     pub(crate) fn check_name_free(&mut self, name: &Name, env: &mut Env) -> bool {
         // Only columns of the same file conflict, since the default evaluation must work with any task's columns.
         let file_datasets = self.datasets().filter(|data| data.span.file == name.span.file);
@@ -168,7 +170,8 @@ impl Sema<'_> {
         match first {
             Some(first) => {
                 if let Some(Def::State(_)) = self.item(&name.text, env.module) {
-                    return self.state_rebound(name, first);
+                    self.report_rebound_state(name, first);
+                    return false;
                 }
                 self.report_duplicate(name, first);
                 false
@@ -178,7 +181,7 @@ impl Sema<'_> {
     }
 
     /// E011 for rebinding a state, whose next value is set with `next`.
-    fn state_rebound(&mut self, name: &Name, first: Span) -> bool {
+    fn report_rebound_state(&mut self, name: &Name, first: Span) {
         let state = &name.text;
         let before = Span { lo: 0, hi: name.span.lo, ..name.span };
         let error = Diagnostic::error(
@@ -197,7 +200,6 @@ impl Sema<'_> {
         } else {
             error
         });
-        false
     }
 
     /// Lowers the statements of a body. `train` collects the results of a `train` block.
@@ -301,7 +303,8 @@ impl Sema<'_> {
         let x = self.expr(expr, env)?;
         let axes = self.ty(x).axes.clone();
         if !self.is_number(x) && !axes.is_empty() {
-            // The missing reduction would also convert a boolean to a number.
+            // Ask for "one number", which gives no hint about converting a boolean: the missing reduction would convert
+            // it.
             self.wrong_type::<()>(context, "one number", x, expr.span);
             return None;
         }
@@ -321,6 +324,7 @@ impl Sema<'_> {
 
         let shown = self.show_axes(&axes);
         let text = self.quote(at).trim_matches('`').to_string();
+        // `quote` gives "this" for an expression that is too long to repeat.
         let x = if text == "this" { "x" } else { &text };
         let ragged = axes.iter().copied().find(|a| self.is_ragged(*a));
         let help = match ragged {
@@ -354,6 +358,7 @@ impl Sema<'_> {
             return;
         }
 
+        // From here on, the name is no longer among those that are bound further down.
         let position = env.later.iter().position(|(n, s)| *n == name.text && *s == name.span);
         let declaration = position.map(|i| env.later.remove(i));
         if declaration.is_some() && mentions(value, &name.text) && self.item(&name.text, env.module).is_none() {
@@ -416,7 +421,7 @@ impl Sema<'_> {
                         self.task_score(inner.span, callee, args, env, Some(name))?
                     }
                     (Some(Def::Reward(reward)), _) => {
-                        return self.reward_named(reward, inner.span, callee, args, env, Some(name)).map(Val::Expr);
+                        return self.add_reward_node(reward, inner.span, callee, args, env, Some(name)).map(Val::Expr);
                     }
                     _ => self.val(value, env)?,
                 }
@@ -425,6 +430,8 @@ impl Sema<'_> {
         };
 
         match val {
+            // Inside `train` a binding stays part of the loss expression, and a value over the vocabulary is never
+            // stored.
             Val::Expr(x) if self.train_block.is_none() && self.vocabulary.axis(x).is_none() && self.is_computed(x) => {
                 Some(Val::Expr(self.add_map_node(name, x, value.span)))
             }
@@ -466,14 +473,19 @@ impl Sema<'_> {
         bound
     }
 
-    /// Whether an expression needs computing: it is neither an existing value nor a constant of the run.
+    /// Whether an expression needs a node to compute it. That is so if it depends on the output of a node, on token
+    /// positions or on a state, and is not itself such an output.
     pub(crate) fn is_computed(&self, x: ExprRef) -> bool {
+        if matches!(self.graph.expr(x).op, Op::Value(_)) {
+            return false;
+        }
+
         let mut pending = vec![x];
         let mut seen = std::collections::BTreeSet::new();
         while let Some(id) = pending.pop() {
             let expr = self.graph.expr(id);
             if matches!(expr.op, Op::Value(_) | Op::Index(_) | Op::AtLast(_) | Op::State(_)) {
-                return !matches!(self.graph.expr(x).op, Op::Value(_));
+                return true;
             }
             pending.extend(expr.args.iter().copied().filter(|a| seen.insert(*a)));
         }

@@ -8,7 +8,8 @@ use super::builtin::names_axes;
 use super::{Env, Sema};
 
 impl Sema<'_> {
-    /// Repeats a number along those of the `axes_arg` token and group axes that it lacks. The operator reports any others.
+    /// Repeats the number `x` along each token or group axis in `axes_arg` that it lacks, so that `sum(1, G)` is the
+    /// size of `G`. Other missing axes are left for the calling operator to report.
     pub(super) fn broadcast(
         &mut self,
         (mut x, at): (ExprRef, Span),
@@ -21,8 +22,8 @@ impl Sema<'_> {
 
         for (axis, span) in self.axes_argument(axes_arg, env, None, "taken along")? {
             if self.can_repeat(x, axis) {
-                // Broadcast as `x + 0 * index`. As a summand, `x` is visible to M123, the lint for a reward that is counted
-                // at every token.
+                // The repetition is written as `x + 0 * index(axis)`. That keeps `x` a summand, where the lint M123
+                // looks for a reward that is counted at every token.
                 let zero = self.number(0.0, true, span);
                 let positions = self.index(axis, span);
                 let zeros = self.elementwise(Binary::Mul, (zero, span), (positions, span), Elem::Int, at)?;
@@ -34,7 +35,7 @@ impl Sema<'_> {
 
     fn can_repeat(&self, x: ExprRef, axis: AxisId) -> bool {
         let has_tokens = self.ty(x).axes.iter().any(|existing| self.is_ragged(*existing));
-        let has_positions = self.is_ragged(axis) || self.fixed_size(axis).is_some() && !self.is_rows(axis);
-        has_positions && !has_tokens && self.axis_in(x, axis).is_none()
+        let is_token_or_group_axis = self.is_ragged(axis) || self.is_group_axis(axis);
+        is_token_or_group_axis && !has_tokens && self.axis_in(x, axis).is_none()
     }
 }

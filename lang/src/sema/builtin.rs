@@ -10,7 +10,7 @@ use super::args::{label, optional, required};
 use super::{Env, Sema, Val};
 
 impl Sema<'_> {
-    /// A built-in operator other than the verbs.
+    /// Lowers a call of a built-in function on values, such as `exp`, `mean` or `contains`.
     pub(crate) fn operator(
         &mut self,
         builtin: Builtin,
@@ -89,10 +89,15 @@ impl Sema<'_> {
         }
 
         let [axes_arg] = self.fixed_arguments(callee, args, &[optional("axes")])?;
-        self.in_body(span, "uniform")?;
+        self.require_body(span, "uniform")?;
 
-        let named_axes = axes_arg.map_or(Some(vec![]), |e| self.axes_argument(e, env, None, "drawn over"))?;
-        let mut lengths = vec![];
+        let named_axes = match axes_arg {
+            Some(e) => self.axes_argument(e, env, None, "drawn over")?,
+            None => vec![],
+        };
+        // The operation gets one operand along each axis. Only their shapes matter, which may not be known before the
+        // run.
+        let mut shape_operands = vec![];
         for (axis, at) in named_axes {
             if let AxisSize::Vocabulary(_) = self.graph.axis(axis).size {
                 return self.fail(
@@ -100,12 +105,14 @@ impl Sema<'_> {
                         .help("draw over rows, groups or tokens"),
                 );
             }
-            lengths.push((self.subset_condition(axis).unwrap_or_else(|| self.index(axis, at)), at));
+            shape_operands.push((self.subset_condition(axis).unwrap_or_else(|| self.index(axis, at)), at));
         }
 
-        let ty = Type { elem: Elem::Float, axes: self.join_axes(&mut lengths, span)? };
+        let ty = Type { elem: Elem::Float, axes: self.join_axes(&mut shape_operands, span)? };
+        // Each `uniform` of the program has its own random stream.
         let stream = self.graph.exprs.iter().filter(|e| matches!(e.op, Op::Uniform(_))).count();
-        let samples = self.emit(Op::Uniform(stream as u32), lengths.into_iter().map(|(x, _)| x).collect(), ty, span);
+        let samples =
+            self.emit(Op::Uniform(stream as u32), shape_operands.into_iter().map(|(x, _)| x).collect(), ty, span);
         Some(self.add_map_node(callee, samples, span))
     }
 
@@ -132,7 +139,8 @@ impl Sema<'_> {
         Some((self.expr(expr, env)?, expr.span))
     }
 
-    /// `mean(x, T)`, and `min(a, b)` when `b` is not an axis.
+    /// Lowers a reduction such as `mean(x, T)`; without axes it reduces over all of them. Two other forms use the same
+    /// names and are passed on: those with `by:` or `upto:`, and `min(a, b)` where `b` is not an axis.
     fn reduction(&mut self, op: Reduce, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let name = callee.text.as_str();
         if args.iter().filter_map(|arg| arg.label.as_ref()).any(|l| matches!(l.text.as_str(), "by" | "upto")) {
@@ -149,17 +157,7 @@ impl Sema<'_> {
             && second.label.is_none()
             && !names_axes(&second.value, env)
         {
-            let [a_arg, b_arg] = self.fixed_arguments(callee, args, &[required("a"), required("b")])?;
-            // Both operands are lowered before failing, so that both report their errors.
-            let a = self.operand(a_arg, env);
-            let b = self.operand(b_arg, env);
-            let a = a?;
-            let b = b?;
-            for x in [a, b] {
-                self.check_number(name, x.0, x.1)?;
-            }
-            let elem = self.promoted(a.0, b.0);
-            return self.elementwise(op, a, b, elem, span);
+            return self.pairwise_extremum(op, span, callee, args, env);
         }
 
         let mut slots = vec![required("x"), optional("axes")];
@@ -176,6 +174,7 @@ impl Sema<'_> {
         let axes_arg = matched[1];
         let (x, at) = self.operand(matched[0], env)?;
         let elem = self.reduction_elem(op, name, x, at)?;
+        // The third argument is the `q` of `quantile`, or the `biased:` of `std` and `var`.
         let (biased, quantile) = match matched.get(2).copied().flatten() {
             Some(expr) if op == Reduce::Quantile => {
                 let q = self.real(expr, env, "q", (0.0, 1.0))?;
@@ -201,6 +200,7 @@ impl Sema<'_> {
         };
         let mut axes = self.sorted_axes(axes);
 
+        // The vocabulary axis is reduced first, by an operation of its own.
         let x = match self.vocabulary.axis(x) {
             Some(vocabulary) if axes_arg.is_none() || axes.contains(&vocabulary) => {
                 axes.retain(|a| *a != vocabulary);
@@ -214,6 +214,7 @@ impl Sema<'_> {
             self.single_fixed_axis(name, &axes, span)?;
         }
 
+        // `max(0)` was probably meant to be `max(0, x)`.
         let lacks_second_operand = pairwise.is_some() && axes_arg.is_none() && self.as_const(x).is_some();
         if axes.is_empty() && !lacks_second_operand && !matches!(op, Reduce::Count | Reduce::Std | Reduce::Var) {
             // A scalar is its own reduction.
@@ -237,6 +238,28 @@ impl Sema<'_> {
         Some(self.emit(op, args, Type { elem, axes: kept }, span))
     }
 
+    /// Lowers the element-wise `min(a, b)` or `max(a, b)`.
+    fn pairwise_extremum(
+        &mut self,
+        op: Binary,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
+        let [a_arg, b_arg] = self.fixed_arguments(callee, args, &[required("a"), required("b")])?;
+        // Both operands are lowered before failing, so that both report their errors.
+        let a = self.operand(a_arg, env);
+        let b = self.operand(b_arg, env);
+        let a = a?;
+        let b = b?;
+        for x in [a, b] {
+            self.check_number(&callee.text, x.0, x.1)?;
+        }
+        let elem = self.promoted(a.0, b.0);
+        self.elementwise(op, a, b, elem, span)
+    }
+
     /// The element type of a reduction.
     pub(super) fn reduction_elem(&mut self, op: Reduce, name: &str, x: ExprRef, at: Span) -> Option<Elem> {
         let elem = self.elem(x);
@@ -254,7 +277,7 @@ impl Sema<'_> {
         }
     }
 
-    /// Operators along one axis.
+    /// Lowers `index`, `len`, `first`, `last`, `at_last`, `prefix_sum`, `suffix_sum` and `shift`.
     fn sequence_operator(
         &mut self,
         builtin: Builtin,
@@ -276,26 +299,29 @@ impl Sema<'_> {
             let axis = self.index_axis(matched[0]?, env)?;
             return Some(self.index(axis, span));
         }
+
+        let x_arg = matched[0]?;
+        let axis_arg = matched[1]?;
         if builtin == Builtin::Len
-            && let Some(Val::Rollout(rollout)) = self.rollout_argument(matched[0]?, env)
+            && let Some(Val::Rollout(rollout)) = self.rollout_argument(x_arg, env)
         {
-            return self.rollout_length(rollout, matched[0]?.span, matched[1]?, env, span);
+            return self.rollout_length(rollout, x_arg.span, axis_arg, env, span);
         }
 
-        let (x, at) = self.operand(matched[0], env)?;
+        let (x, at) = self.operand(Some(x_arg), env)?;
         let axes = self.ty(x).axes.clone();
         let axes_without = |axis| -> Vec<AxisId> { axes.iter().copied().filter(|a| *a != axis).collect() };
         if builtin != Builtin::Len {
             self.check_number(name, x, at)?;
         }
         if builtin == Builtin::AtLast {
-            let axis = self.sequence_axis(matched[1]?, env, None, name)?;
+            let axis = self.sequence_axis(axis_arg, env, None, name)?;
             return self.at_last((x, at), axis, span);
         }
 
         let keeps_axis = matches!(builtin, Builtin::SuffixSum | Builtin::PrefixSum | Builtin::Shift);
-        let x = if keeps_axis { self.broadcast((x, at), matched[1]?, env)? } else { x };
-        let axis = self.sequence_axis(matched[1]?, env, Some((x, at)), name)?;
+        let x = if keeps_axis { self.broadcast((x, at), axis_arg, env)? } else { x };
+        let axis = self.sequence_axis(axis_arg, env, Some((x, at)), name)?;
         let elem = self.elem(x);
         Some(match builtin {
             Builtin::Len => {
@@ -321,6 +347,7 @@ impl Sema<'_> {
                 let [(x, _), (decay, _)] = operands;
                 self.emit(op, vec![x, decay], Type { elem, axes }, span)
             }
+            // `shift(x, axis, by, fill)`
             _ => {
                 let by = match matched[2] {
                     Some(expr) => {
@@ -357,8 +384,7 @@ impl Sema<'_> {
                 return Some(axis);
             }
 
-            let is_group = self.fixed_size(axis).is_some() && !self.is_rows(axis);
-            if is_group && self.indexed_axis == IndexedAxis::Group {
+            if self.is_group_axis(axis) && self.indexed_axis == IndexedAxis::Group {
                 return Some(axis);
             }
         }
@@ -409,7 +435,8 @@ impl Sema<'_> {
         self.emit(Op::Index(axis), vec![], ty, span)
     }
 
-    /// The rollout that an argument names; reports nothing if it is something else.
+    /// Resolves an argument that may be a rollout: a local rollout, or a qualified column such as `kept.said`. Anything
+    /// else gives `None` without an error.
     fn rollout_argument(&mut self, expr: &Expr, env: &mut Env) -> Option<Val> {
         if let ExprKind::Member { base, .. } = &expr.kind
             && self.named_batch(base, env).is_some()
@@ -442,14 +469,20 @@ impl Sema<'_> {
             let ExprKind::Name(name) = &axis.kind else { return false };
             env.find(name).is_some_and(|local| matches!(local.val, Val::Axis(bound) if bound == *steps))
         };
-        let tokens = steps.filter(is_named).unwrap_or(self.graph.rollout(rollout).tokens);
+        let counted_axis = steps.filter(is_named).unwrap_or(self.graph.rollout(rollout).tokens);
 
-        let index = self.index(tokens, at);
+        // A rollout is not an expression, so the positions along the axis stand in for it.
+        let index = self.index(counted_axis, at);
         let named = self.sequence_axis(axis, env, Some((index, at)), "len")?;
         let mut axes = self.ty(index).axes.clone();
         axes.retain(|a| *a != named);
         let ty = Type { elem: Elem::Int, axes };
         Some(self.emit(Op::Len(named), vec![index], ty, span))
+    }
+
+    /// Whether an axis has a fixed size and is not a row axis, like the `G` of `generate(…)[G: 8, T: ..64]`.
+    pub(crate) fn is_group_axis(&self, axis: AxisId) -> bool {
+        self.fixed_size(axis).is_some() && !self.is_rows(axis)
     }
 
     /// The size of a fixed axis.

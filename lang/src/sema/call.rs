@@ -94,7 +94,11 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")));
         }
         self.no_reward_outside_run(name, callee.span, env.module)?;
-        if self.has_unparsed_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
+        if self.has_unparsed_items(env.module) {
+            return None;
+        }
+        let is_first_report = self.reported_names.insert((env.module, name.to_string()));
+        if !is_first_report {
             return None;
         }
 
@@ -124,7 +128,8 @@ impl Sema<'_> {
         self.fail(error)
     }
 
-    /// Inlines a call of a function.
+    /// Inlines a call: lowers the arguments in the caller's scope, binds them to the parameters in a new scope, and
+    /// lowers the function's body there. `module` and `item` identify the function.
     pub(super) fn inline(
         &mut self,
         module: usize,
@@ -161,9 +166,9 @@ impl Sema<'_> {
                 let val = match (given, &param.default) {
                     (Some(expr), _) => self.argument(&param.ty, expr, env, is_axis_pass)?,
                     (None, Some(default)) => {
-                        self.stack.push((module, item));
+                        self.inline_stack.push((module, item));
                         let val = self.argument(&param.ty, default, &mut callee_env, is_axis_pass);
-                        self.stack.pop();
+                        self.inline_stack.pop();
                         val?
                     }
                     (None, None) => return None,
@@ -186,24 +191,24 @@ impl Sema<'_> {
             }
         }
 
-        self.stack.push((module, item));
+        self.inline_stack.push((module, item));
         let given = function.params.iter().zip(&matched);
         let given = given.filter_map(|(param, expr)| Some((param.name.text.clone(), expr.as_ref()?.span)));
         let args = given.collect();
-        self.sites.push(CallSite { span, args });
+        self.call_sites.push(CallSite { span, args });
         let val = self.function_body(function, &mut callee_env);
         let val = val.filter(|val| self.check_result_type(function, val, &axes).is_some());
-        self.sites.pop();
-        self.stack.pop();
+        self.call_sites.pop();
+        self.inline_stack.pop();
         val
     }
 
     fn check_no_recursion(&mut self, module: usize, item: usize, callee: &Name) -> Option<()> {
-        let Some(start) = self.stack.iter().position(|s| *s == (module, item)) else {
+        let Some(start) = self.inline_stack.iter().position(|s| *s == (module, item)) else {
             return Some(());
         };
 
-        let mut path: Vec<String> = self.stack[start..]
+        let mut path: Vec<String> = self.inline_stack[start..]
             .iter()
             .filter_map(|(m, i)| Some(format!("`{}`", self.function_name(*m, *i)?.text)))
             .collect();
@@ -219,7 +224,8 @@ impl Sema<'_> {
     }
 
     fn record_import(&mut self, module: usize, name: &str) {
-        if module > PRELUDE {
+        let is_imported = module > PRELUDE;
+        if is_imported {
             let name = format!("{}.{name}", self.modules[module].name);
             if !self.graph.imports.contains(&name) {
                 self.graph.imports.push(name);
@@ -338,7 +344,8 @@ impl Sema<'_> {
             })
             .collect();
 
-        // A bound name must match its axis. The other names bind to the last of the remaining axes.
+        // A name that an earlier argument has bound must match one of the axes of `x`. New names take the last of the
+        // remaining axes, so `[.., T]` binds `T` to the innermost one.
         let mut unmatched: Vec<AxisId> = actual.clone();
         let mut unbound_names = vec![];
         let mut fits = has_rest || names.len() == actual.len();

@@ -7,8 +7,8 @@ use crate::source::Span;
 use super::{Env, PROGRAM, Sema, nearest};
 
 impl Sema<'_> {
-    /// Warns when `param == "text"` can never be true. A param is a constant by the time the two are
-    /// compared, so this reads the tree.
+    /// Warns when `param == "text"` can never be true. This reads the syntax tree, since lowering replaces a param by
+    /// its value and loses its cases.
     pub(crate) fn warn_impossible_case(&mut self, op: BinaryOp, sides: (&Expr, &Expr), env: &mut Env) {
         if !matches!(op, BinaryOp::Eq | BinaryOp::Ne) || env.module != PROGRAM {
             return;

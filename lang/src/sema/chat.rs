@@ -14,19 +14,23 @@ const RESERVED_LABELS: [&str; 6] = ["message", "reply", "system", "messages", "t
 
 impl Sema<'_> {
     /// Lowers `chat(question, system: "…", enable_thinking: false)`, `chat(roll, text)`.
+    ///
+    /// A label that is not a parameter of `chat`, such as `enable_thinking`, is an option for the chat template.
     pub(crate) fn prompt(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
+        // Any label can be a template option, so the slots are built from the labels of this call.
         let labels = args.iter().filter_map(|arg| Some(arg.label.as_ref()?.text.as_str()));
         let options = labels
             .filter(|name| !RESERVED_LABELS.contains(name) && nearest(name, RESERVED_LABELS.into_iter()).is_none());
         let mut slots = vec![required("message"), optional("reply"), label("system"), label("images")];
         slots.extend(options.filter(|name| *name != "images").map(label));
         let matched = self.arguments(callee, args, &slots)?;
-        let message_arg = matched[0]?;
-        let reply_arg = matched[1];
-        let system_arg = matched[2];
+        let (&[message_arg, reply_arg, system_arg], other_args) = matched.split_first_chunk()?;
+        let message_arg = message_arg?;
 
-        let labelled = slots.iter().zip(&matched).skip(3).filter_map(|(slot, value)| Some((slot.name, (*value)?)));
-        // Without a column, `images:` is an option of the template like any other.
+        let other_slots = &slots[slots.len() - other_args.len()..];
+        let labelled = other_slots.iter().zip(other_args).filter_map(|(slot, value)| Some((slot.name, (*value)?)));
+        // `images:` passes images if the program declares any, or if its value is a name that may be a column.
+        // Otherwise, as in `images: false`, it is a template option like any other.
         let is_column = |expr: &Expr| {
             self.graph.declares_images()
                 || matches!(&expr.kind, ExprKind::Name(name) if self.item(name, env.module).is_none())
@@ -80,7 +84,7 @@ impl Sema<'_> {
             let value = self.constant_of(value, env, name)?;
             let option = Op::Text(serde_json::json!({ name: value }).to_string());
             let option = self.emit(option, vec![], Type::scalar(Elem::Text), span);
-            chat = self.on_chat(TextOp::Options, vec![chat, option], span);
+            chat = self.chat_operation(TextOp::Options, vec![chat, option], span);
         }
         Some(Val::Prompt(chat))
     }
@@ -89,7 +93,7 @@ impl Sema<'_> {
     pub(crate) fn token_count(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let [x_arg, model_arg, after_arg] =
             self.fixed_arguments(callee, args, &[required("x"), label("model"), label("after")])?;
-        self.in_body(span, "tokens")?;
+        self.require_body(span, "tokens")?;
 
         let model = match model_arg {
             Some(expr) => self.model_argument(expr, "tokens", env)?.0 as usize,
@@ -110,6 +114,7 @@ impl Sema<'_> {
         if !matches!(self.elem(prompt), Elem::Text | Elem::Chat) {
             return self.wrong_type("`tokens`", "text or a chat", prompt, x_arg?.span);
         }
+        // The operation gets the model's index as a constant operand.
         let model = self.number(model as f64, true, span);
         let Some(after) = after_arg else {
             return self.binary_text_op(TextOp::Tokens, [(prompt, span), (model, span)], span);
@@ -128,13 +133,14 @@ impl Sema<'_> {
         ))
     }
 
-    /// Converts the value of `chat(…)` to messages. A `chat(text)` without options is otherwise still of type text.
+    /// Converts the value of `chat(…)` to the type `chat`, by applying an empty set of template options. This is needed
+    /// because a bare `chat(text)` is lowered to the text itself.
     pub(super) fn as_messages(&mut self, x: ExprRef, span: Span) -> ExprRef {
         let no_options = self.emit(Op::Text("{}".into()), vec![], Type::scalar(Elem::Text), span);
-        self.on_chat(TextOp::Options, vec![x, no_options], span)
+        self.chat_operation(TextOp::Options, vec![x, no_options], span)
     }
 
-    /// A chat operand: a user's text, or messages, with `images` in their places.
+    /// Checks that a message of `chat` is a text or a chat, and attaches `images` to it if they are given.
     fn chat_operand(&mut self, val: Val, expr: &Expr, images: Option<&Expr>, env: &mut Env) -> Option<ExprRef> {
         let x = self.as_expr(val, expr)?;
         if matches!(self.elem(x), Elem::Text | Elem::Chat) {

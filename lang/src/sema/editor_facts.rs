@@ -27,7 +27,8 @@ impl Sema<'_> {
         self.record(span, def, kind);
     }
 
-    /// Records an item's name, introduced at `at`; an import resolves to the function itself.
+    /// Records that the name at `span` resolves to an item. `at` is where the name entered the file's scope. If that is
+    /// a `use` line, the item's own declaration is recorded as the definition instead.
     pub(crate) fn record_def(&mut self, span: Span, at: Span, def: &Def) {
         let at = match def {
             Def::Fn { module, item } => self.function_name(*module, *item).map_or(at, |n| n.span),

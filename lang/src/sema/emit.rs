@@ -11,13 +11,15 @@ use super::fold::fold;
 use super::{MAX_VISITS, Sema};
 
 impl Sema<'_> {
-    /// Adds an expression, or finds the equal one.
+    /// Adds an expression by [`Sema::intern`]. A result with one row per step of a `split` is then converted to the
+    /// ragged layout, which `steps.rs` describes.
     pub(crate) fn emit(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
         let e = self.intern(op, args, ty, span);
-        self.by_response(e)
+        self.with_ragged_steps(e)
     }
 
-    /// Like [`Sema::emit`], but does not convert per-step values to the ragged layout.
+    /// Adds an expression to the graph, or returns an equal one that exists. An operation on constants is folded, and a
+    /// `clamp` without limits is dropped.
     pub(crate) fn intern(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
         if !args.is_empty() && ty.axes.is_empty() {
             let constants: Option<Vec<Const>> = args.iter().map(|a| self.as_const(*a)).collect();
@@ -34,7 +36,7 @@ impl Sema<'_> {
 
         // Inside an imported function, the span is that of the call in the program.
         let user_file = self.responsible_file(span);
-        let span = match self.sites.iter().find(|s| s.span.file == user_file) {
+        let span = match self.call_sites.iter().find(|s| s.span.file == user_file) {
             Some(site) if span.file != user_file => site.span,
             _ => span,
         };

@@ -26,6 +26,7 @@ impl Sema<'_> {
         assign_tokenizers(&mut nodes, graph);
 
         let kept = live_nodes(&mut nodes, graph);
+        // `--inspect` still shows unused bindings, so it needs the expressions of the `Map` nodes that are removed.
         let dead_maps = BTreeMap::from_iter(nodes.iter().zip(&kept).filter_map(|(node, is_kept)| match node.kind {
             NodeKind::Map { expr, value } if !is_kept => Some((value, expr)),
             _ => None,
@@ -38,8 +39,10 @@ impl Sema<'_> {
     }
 }
 
-/// Assigns each `answer` the tokenizer of the first model that reads it. In order of priority, it prefers a model with a
-/// `template:`, a trained model if the program has images, and a model with `image_tokens:`.
+/// Chooses the model whose tokenizer each `answer` uses, among the models that read its rollout.
+///
+/// A model with a `template:` is preferred, then a trained model if the program has images, then a model with
+/// `image_tokens:`. Among equals, the first reader wins.
 fn assign_tokenizers(nodes: &mut [Node], graph: &Graph) {
     let prefer = |chosen: &mut ModelId, other: ModelId| {
         let trains_on_images = |id| graph.declares_images() && graph.model(id).optim.is_some();
@@ -90,6 +93,8 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
     // Walk backwards, so that a node's readers are visited before it.
     let mut kept = vec![false; nodes.len()];
     for (node, keep) in nodes.iter_mut().zip(&mut kept).rev() {
+        // A `Load` reads its own columns in `where`, `by` and `weight`, so those reads count before its columns are
+        // pruned.
         if let NodeKind::Load { .. } = node.kind {
             add_node_reads(graph, &node.kind, &mut reads);
         }
@@ -185,7 +190,7 @@ fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
     }
 }
 
-/// Renumbers expressions and values densely.
+/// Removes the expressions and values that nothing reaches any more, and renumbers the rest without gaps.
 fn compact(mut nodes: Vec<Node>, graph: &mut Graph, dead_maps: &BTreeMap<ValueId, ExprRef>) -> Vec<Node> {
     let mut roots: Vec<ExprRef> = nodes.iter().flat_map(|n| n.kind.exprs()).collect();
     roots.extend(graph.models.iter().filter_map(|m| m.optim.as_ref()).map(|optim| optim.lr));
@@ -355,7 +360,8 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
 
     for (from, to, edge) in edges {
         let added = graph.dag.connect(from, to, edge);
-        // Sources precede their targets in the walk, and versions follow it.
+        // `connect` refuses only an edge that closes a cycle, and lowering has rejected the programs that would have
+        // one.
         debug_assert!(added);
     }
 }

@@ -19,12 +19,15 @@ impl Sema<'_> {
     pub(super) fn hold_out_shares(&mut self) {
         for index in 0..self.graph.data.len() {
             let given = self.replacement(&self.graph.data[index].name);
+            // `10%` is parsed too, so that it gets an error about shares and is not taken for a path.
             if let Some(share) = given.and_then(|given| given.trim_end_matches('%').parse().ok()) {
                 self.hold_out(index, share);
             }
         }
     }
 
+    /// Makes dataset `index` a copy of the training dataset that reads only `share` of its rows. The training dataset
+    /// then reads the rest.
     fn hold_out(&mut self, index: usize, share: f64) -> Option<()> {
         let name = self.training_rows_name()?;
         let training = self.graph.data.iter().position(|data| data.name == name)?;
@@ -46,8 +49,8 @@ impl Sema<'_> {
             return self.refuse_override(&held.name, Diagnostic::error(Code::BadValue, held.span, message).help(help));
         }
 
-        // Data readers treat a column that is declared in another file than its dataset as set on the command line. The
-        // held-out part inherits the training columns, so its span must be in the training dataset's file.
+        // The copy must have its span in the same file as the columns that it inherits. Otherwise the data readers
+        // would conclude that those columns were set on the command line.
         let span = if held.span.file == source.span.file { held.span } else { source.span };
         self.graph.data[index] = Data { name: held.name, span, ..source };
         self.graph.data[index].options.part = Some(DataPart::held_out(share));

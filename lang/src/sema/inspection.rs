@@ -30,7 +30,8 @@ pub(super) struct KeptIds<'a> {
 
 /// Renumbers the bindings, and copies their dead expressions to [`Graph::inspection`]. `graph` still has the old ids.
 pub(super) fn keep_bindings(graph: &mut Graph, kept: &KeptIds, dead_maps: &BTreeMap<ValueId, ExprRef>) {
-    // A removed `Map` node produces no value, so its readers use its expression instead.
+    // A removed `Map` node produces no value, so a read of that value is replaced by the node's expression. `Op::Stop`
+    // serves as the identity operation around it.
     let inlined = |expr: &Expr| match expr.op {
         Op::Value(value) if dead_maps.contains_key(&value) => {
             Expr { op: Op::Stop, args: vec![dead_maps[&value]], ..expr.clone() }
@@ -38,6 +39,7 @@ pub(super) fn keep_bindings(graph: &mut Graph, kept: &KeptIds, dead_maps: &BTree
         _ => expr.clone(),
     };
 
+    // Collect the expressions that only the bindings need.
     let mut dead = BTreeMap::new();
     let mut pending = Vec::from_iter(bound_exprs(graph).map(|id| *id));
     while let Some(id) = pending.pop() {
@@ -48,7 +50,8 @@ pub(super) fn keep_bindings(graph: &mut Graph, kept: &KeptIds, dead_maps: &BTree
         }
     }
 
-    // Operands have smaller ids and come first. An expression that reads a removed call gets no new id.
+    // Number those after the kept expressions. The order of the old ids puts operands first. An expression that depends
+    // on a removed call cannot be computed, so it gets no new id.
     let mut new_ids = kept.exprs.clone();
     for (id, expr) in dead {
         let op = match expr.op {

@@ -50,6 +50,7 @@ impl Sema<'_> {
                 break;
             }
         }
+        // If the main file is itself a task, `task_evaluations` lowers its evaluations.
         if !self.is_task_module(PROGRAM) {
             self.evaluations(PROGRAM);
         }
@@ -60,8 +61,9 @@ impl Sema<'_> {
         self.warn_ineffective_overrides();
         self.warn_misspelt_task_names();
         self.check_uncalled_functions(&file, first_step.is_some());
-        // An evaluation that is left out may be the only use of an item.
-        if first_step.is_some() && !self.graph.params.iter().any(|param| self.is_left_out(&param.name)) {
+        // `held=none` removes an evaluation, which may be the only use of an item.
+        let omits_a_dataset = self.graph.params.iter().any(|param| self.is_left_out(&param.name));
+        if first_step.is_some() && !omits_a_dataset {
             self.warn_unused_items(&file);
         }
     }
@@ -82,7 +84,7 @@ impl Sema<'_> {
     fn declare(&mut self, file: &ast::File) {
         let module = self.module_of(Span::new(file.id, 0, 0));
         let mut items: Vec<&ast::Item> = file.items.iter().collect();
-        // Per-row states and pools refer to a dataset, which may be declared later.
+        // Pools and per-row states refer to a dataset that may be written below them, so they are declared last.
         items.sort_by_key(|item| match &item.kind {
             ItemKind::State(state_item) if state_item.ty.axes.is_some() => 2,
             ItemKind::Data(data_item) if data_item.is_pool() => 1,
@@ -210,8 +212,8 @@ impl Sema<'_> {
         for index in 0..self.graph.params.len() {
             let param = &self.graph.params[index];
             // With `std.settings`, a param that is unused here may be needed with other overrides or algorithms.
-            let should_be_used =
-                self.settings.module.is_none() || self.overrides.is_empty() && param.span.file == file.id;
+            let is_own_param_at_defaults = self.overrides.is_empty() && param.span.file == file.id;
+            let should_be_used = self.settings.module.is_none() || is_own_param_at_defaults;
             if should_be_used && !self.used.contains(&UsedItem::Param(index)) && !param.name.starts_with('_') {
                 let warning = Diagnostic::warning(
                     Code::UnusedParam,

@@ -1,4 +1,7 @@
 //! Reductions by a key: `mean(r, G, by: said)` and `mean(x, [B, G, T], upto: x)`.
+//!
+//! Each element of the result reduces over the elements whose key equals its own (`by:`), or is at most its own
+//! (`upto:`).
 
 use crate::ast::{Arg, Name};
 use crate::diag::{Code, Diagnostic};
@@ -29,7 +32,9 @@ impl Sema<'_> {
         }
 
         let mut slots = vec![required("x"), optional("axes"), label("by"), label("upto")];
-        slots.extend(matches!(op, Reduce::Std | Reduce::Var).then(|| label("biased")));
+        if matches!(op, Reduce::Std | Reduce::Var) {
+            slots.push(label("biased"));
+        }
         let matched = self.arguments(callee, args, &slots)?;
         let [x_arg, axes_arg, by_arg, upto_arg] = *matched.first_chunk()?;
         let biased_arg = matched.get(4).copied().flatten();
@@ -63,8 +68,13 @@ impl Sema<'_> {
             operands = operands.map(|(x, at)| (self.narrow_to_named(x, named, env), at));
         }
         let ty = Type { elem, axes: self.join_axes(&mut operands, span)? };
-        let biased = biased_arg.map_or(Some(false), |e| self.bool_of(e, env, "biased"))?;
+        let biased = match biased_arg {
+            Some(e) => self.bool_of(e, env, "biased")?,
+            None => false,
+        };
 
+        // The reduction over all axes is the result if the call names none. Otherwise it only serves as the operand
+        // against which the named axes are resolved.
         let reduction = |axes| Op::Keyed { op, axes, biased, matching };
         let args = operands.map(|(x, _)| x).to_vec();
         let over_all = self.emit(reduction(ty.axes.clone()), args.clone(), ty.clone(), span);

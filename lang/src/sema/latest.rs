@@ -1,7 +1,10 @@
-//! `latest`: a pool with `per:`, read along the rows of that dataset.
+//! `latest(seen.score)`: for each row of the batch, the newest entry that a pool holds for that row.
 //!
-//! `latest` may read a rollout column above the `generate` that fills it, for example to use old responses as drafts. Its
-//! `Select` node then names its own rollout as the source, until the `append` is lowered and links the real one.
+//! The pool must be declared with `per: DATASET`, which keeps its entries by the rows of that dataset.
+//!
+//! The *source* of a rollout column is the rollout that `append` stores in it. `latest` may be written above the
+//! `generate` of that source, for example to use old responses as drafts. The source has no id yet, so the `Select` node
+//! of `latest` points at its own rollout as a placeholder. `link_latest` replaces that when the `append` is lowered.
 
 use crate::ast::{Arg, AxisBinder, Expr, ExprKind, Name, StmtKind};
 use crate::diag::{Code, Diagnostic};
@@ -25,7 +28,7 @@ impl Sema<'_> {
     ) -> Option<Val> {
         let [column_arg, otherwise_arg] =
             self.fixed_arguments(callee, args, &[required("column"), label("otherwise")])?;
-        if self.in_body(span, "latest")? != Scope::Step || self.train_block.is_some() {
+        if self.require_body(span, "latest")? != Scope::Step || self.train_block.is_some() {
             let error =
                 Diagnostic::error(Code::Misplaced, span, "`latest` can only appear in the step, outside `train`");
             return self.fail(error.help("bind it in the step, above `train`"));
@@ -87,7 +90,7 @@ impl Sema<'_> {
             if let NodeKind::Select { from, by: Selection::Latest(of), rollout, .. } = self.nodes[index].kind
                 && of == column
             {
-                if let Some(diagnostic) = self.mismatch(rollout, from, source, axes) {
+                if let Some(diagnostic) = self.source_mismatch(rollout, from, source, axes) {
                     return self.fail(diagnostic.label(at, "appended here"));
                 }
                 if let NodeKind::Select { from, .. } = &mut self.nodes[index].kind {
@@ -118,15 +121,23 @@ impl Sema<'_> {
         }
     }
 
-    /// An error if the rollout `read` by `latest` does not match the appended `source`. `assumed` is its source so far.
-    fn mismatch(&self, read: RolloutId, assumed: RolloutId, source: RolloutId, axes: &[AxisId]) -> Option<Diagnostic> {
+    /// Checks that the rollout `read` of a `latest` can hold the entries of `source`, which is appended along `axes`,
+    /// and returns the error if not. `assumed` is the source that its node has so far.
+    fn source_mismatch(
+        &self,
+        read: RolloutId,
+        assumed: RolloutId,
+        source: RolloutId,
+        axes: &[AxisId],
+    ) -> Option<Diagnostic> {
         let [recalled, stored] = [read, source].map(|id| self.graph.rollout(id));
         let [recalled_origin, stored_origin] = [read, source].map(|id| &self.origins[id.0 as usize]);
         let span = self.nodes[recalled_origin.node].span;
 
         let has_same_sampling = recalled_origin.temperature == stored_origin.temperature
             && recalled_origin.truncation == stored_origin.truncation;
-        if assumed == read && (!has_same_sampling || self.has_environment(source) || self.is_latest(source)) {
+        let is_read_above_source = assumed == read;
+        if is_read_above_source && (!has_same_sampling || self.has_environment(source) || self.is_latest(source)) {
             let error = Diagnostic::error(
                 Code::Misplaced,
                 span,
@@ -137,21 +148,26 @@ impl Sema<'_> {
             );
         }
 
+        // `append` makes an entry per element of `axes`. An entry holds the responses along the remaining group axes.
         let entry_axes = Vec::from_iter(stored.axes().into_iter().skip(1).filter(|axis| !axes.contains(axis)));
         let responses_per_entry: usize = entry_axes.iter().filter_map(|axis| self.graph.most(*axis)).product();
         let limit = self.graph.most(stored.tokens)?;
         let fits = recalled.group.map_or(Some(1), |group| self.graph.most(group)) == Some(responses_per_entry)
             && self.graph.most(recalled.tokens) >= Some(limit);
-        (!fits).then(|| {
-            let group = if responses_per_entry > 1 {
-                format!("{}: {responses_per_entry}, ", recalled.group.map_or("K", |group| self.axis_name(group)))
-            } else {
-                String::new()
-            };
-            let message = format!("the axes of `{}` do not match the pool's entries", recalled.name);
+        if fits {
+            return None;
+        }
+
+        let group = if responses_per_entry > 1 {
+            format!("{}: {responses_per_entry}, ", recalled.group.map_or("K", |group| self.axis_name(group)))
+        } else {
+            String::new()
+        };
+        let message = format!("the axes of `{}` do not match the pool's entries", recalled.name);
+        Some(
             Diagnostic::error(Code::AxisBracket, span, message)
-                .help(format!("write `[{group}{}: ..{limit}]`", self.axis_name(recalled.tokens)))
-        })
+                .help(format!("write `[{group}{}: ..{limit}]`", self.axis_name(recalled.tokens))),
+        )
     }
 
     /// The column that `seen.score` names, the row axis of its pool's `per:`, and the span of the column's name.
@@ -180,10 +196,11 @@ impl Sema<'_> {
         Some((PoolColumn { data, column }, batch.rows, name.span))
     }
 
-    /// The rollout that fills a column, if it is already bound, and its sampling settings.
+    /// The source of a rollout column, or `None` if it is bound further down, and the source's sampling settings. The
+    /// caller must set the origin's `node`.
     fn pooled_origin(&mut self, of: PoolColumn, span: Span, env: &mut Env) -> Option<(Option<RolloutId>, Origin)> {
         let pool = &self.graph.data[of.data.0 as usize];
-        let Some((source, _)) = self.written_source(&pool.name, &pool.columns[of.column].name) else {
+        let Some((source, _)) = self.peek_append(&pool.name, &pool.columns[of.column].name) else {
             let error = Diagnostic::error(Code::Misplaced, span, format!("no rollout is appended to `{}`", pool.name));
             return self.fail(error.help("bind a rollout to a name, and pass that name to `append`"));
         };
@@ -200,8 +217,10 @@ impl Sema<'_> {
             }
             _ => None,
         });
-        let temperature =
-            temperature_arg.map_or(Some(1.0), |arg| self.real(&arg.value, env, "temperature", (0.0, 100.0)))?;
+        let temperature = match temperature_arg {
+            Some(arg) => self.real(&arg.value, env, "temperature", (0.0, 100.0))?,
+            None => 1.0,
+        };
         Some((None, Origin { node: 0, temperature: Some(temperature), truncation: None }))
     }
 }

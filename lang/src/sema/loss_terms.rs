@@ -7,7 +7,8 @@ use crate::graph::show::formula;
 use crate::graph::{Binary, BoundValue, Elem, Expr, ExprRef, Graph, LossTerm, NodeKind, Op, Reduce, Type, Unary};
 use crate::source::Sources;
 
-/// Operations of a loss that are searched for sums. Shared subexpressions could otherwise give exponentially many terms.
+/// The maximum number of operations that the search visits in one loss. Shared subexpressions could otherwise give
+/// exponentially many terms.
 const MAX_VISITS: usize = 48;
 
 /// Fills in the terms of [`Graph::inspection`].
@@ -40,12 +41,13 @@ struct TermSearch<'a> {
     /// Whether each expression of the graph has a gradient, by its id.
     has_gradient: Vec<bool>,
     visits: usize,
-    /// The expressions that follow those of the graph.
+    /// The expressions that only `--inspect` needs. Their ids continue after those of the graph.
     added: &'a mut Vec<Expr>,
 }
 
 impl TermSearch<'_> {
-    /// The terms of an expression, if it has several.
+    /// Splits an expression into terms; `None` if it is a single term. The search descends through linear operations
+    /// until it finds a sum, and then wraps each summand in copies of those operations.
     fn split(&mut self, id: ExprRef) -> Option<Vec<Term>> {
         self.visits += 1;
         if self.visits > MAX_VISITS || !self.has_gradient(id) {
@@ -65,16 +67,20 @@ impl TermSearch<'_> {
         Some(terms)
     }
 
+    /// Splits `a + b` into `a + 0` and `0 + b`, and splits `a` and `b` further where possible.
     fn split_sum(&mut self, sum: &Expr) -> Option<Vec<Term>> {
-        // All operations of an imported function have the span of its call. A per-token formula such as `k3` stays whole.
+        // A per-token library formula such as `k3` is kept as one term. It is recognised by its spans: every operation
+        // of an imported function has the span of the call.
         let is_scalar = sum.ty.axes.is_empty();
-        if !is_scalar && sum.args.iter().any(|arg| self.graph.expr(*arg).span == sum.span) {
+        let is_library_formula = sum.args.iter().any(|arg| self.graph.expr(*arg).span == sum.span);
+        if !is_scalar && is_library_formula {
             return None;
         }
 
         // A per-token difference from a constant, such as `lp - ref`, is not split either.
         let sides = [0, 1].map(|side| self.split(sum.args[side]));
-        if !is_scalar && sides.iter().all(Option::is_none) && !sum.args.iter().all(|arg| self.has_gradient(*arg)) {
+        let has_constant_side = !sum.args.iter().all(|arg| self.has_gradient(*arg));
+        if !is_scalar && has_constant_side && sides.iter().all(Option::is_none) {
             return None;
         }
 
@@ -83,7 +89,8 @@ impl TermSearch<'_> {
         let mut terms = vec![];
         for (side, side_terms) in sides.into_iter().enumerate() {
             for mut term in side_terms.unwrap_or_else(|| vec![self.unsplit_term(sum.args[side], sum)]) {
-                term.is_negated ^= side == 1 && sum.op == Op::Binary(Binary::Sub);
+                let is_subtracted = side == 1 && sum.op == Op::Binary(Binary::Sub);
+                term.is_negated ^= is_subtracted;
                 term.expr = self.with_operand(&sum_of_zeros, side, term.expr);
                 terms.push(term);
             }
@@ -99,6 +106,7 @@ impl TermSearch<'_> {
             Op::Restrict(_) | Op::Pick(_) | Op::Top { .. } => Some(0),
             Op::Binary(Binary::Mul | Binary::Div) if !self.has_gradient(expr.args[1]) => Some(0),
             Op::Binary(Binary::Mul) if !self.has_gradient(expr.args[0]) => Some(1),
+            // `if c then x else 0` and `if c then 0 else x` are linear in `x`.
             Op::Select if is_zero(2) => Some(1),
             Op::Select if is_zero(1) => Some(2),
             _ => None,

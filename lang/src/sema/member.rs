@@ -103,20 +103,26 @@ impl Sema<'_> {
         self.fail(Diagnostic::error(Code::UnknownName, span, message).help(help))
     }
 
-    /// Rewrites an expression that selects or trims `roll.text` to use `roll.answer`, which omits the reasoning. `None` if it
-    /// reads no such `.text`.
-    pub(crate) fn answer_in(&mut self, text: ExprRef) -> Option<ExprRef> {
+    /// Rewrites a text expression to read `roll.answer`, which omits the reasoning, in place of `roll.text`. For
+    /// example, `trim(roll.text)` becomes `trim(roll.answer)`. Returns `None` if nothing changes.
+    ///
+    /// The rewrite passes only through bindings, selections, trimming and changes of case. Concatenations have their
+    /// own rule.
+    pub(crate) fn without_reasoning(&mut self, text: ExprRef) -> Option<ExprRef> {
         let Expr { op, mut args, ty, span } = self.graph.expr(text).clone();
         let text_operands = match op {
             Op::Value(value) => return self.answer_of_value(value, span),
+            // The two branches of an `if`.
             Op::Select => 1..3,
             Op::Pick(_)
             | Op::Top { .. }
             | Op::Restrict(_)
             | Op::OnText(TextOp::Trim | TextOp::Lower | TextOp::Upper) => 0..1,
-            // A concatenation keeps its reasoning tags. It becomes empty if its last response has reasoning but no answer.
+            // A concatenation such as `"<think>" + roll.text` keeps its reasoning. It is only replaced by the empty
+            // text where the last response in it is all reasoning and no answer.
             Op::OnText(TextOp::Concat) => {
-                let (response, answer) = args.iter().rev().find_map(|arg| Some((*arg, self.answer_in(*arg)?)))?;
+                let (response, answer) =
+                    args.iter().rev().find_map(|arg| Some((*arg, self.without_reasoning(*arg)?)))?;
                 let empty = (self.intern(Op::Text(String::new()), vec![], Type::scalar(Elem::Text), span), span);
                 let is_unanswered = self.binary(BinaryOp::Eq, (answer, span), empty, span)?;
                 let has_text = self.binary(BinaryOp::Ne, (response, span), empty, span)?;
@@ -127,14 +133,14 @@ impl Sema<'_> {
         };
 
         for arg in &mut args[text_operands] {
-            *arg = self.answer_in(*arg).unwrap_or(*arg);
+            *arg = self.without_reasoning(*arg).unwrap_or(*arg);
         }
         (args != self.graph.expr(text).args).then(|| self.intern(op, args, ty, span))
     }
 
     fn answer_of_value(&mut self, value: ValueId, span: Span) -> Option<ExprRef> {
         match &self.nodes.iter().find(|node| node.kind.values().contains(&value))?.kind {
-            NodeKind::Map { expr, .. } => self.answer_in(*expr),
+            NodeKind::Map { expr, .. } => self.without_reasoning(*expr),
             kind if kind.members().contains(&(Member::Text, value)) => {
                 let sampled =
                     kind.rollout().filter(|rollout| self.origins[rollout.0 as usize].temperature.is_some())?;
@@ -144,7 +150,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A rollout as the beginning of a prompt.
+    /// The conversation of a rollout, prompt and response, for use as the beginning of another prompt.
     pub(crate) fn history(&mut self, rollout: RolloutId, span: Span) -> ExprRef {
         self.refuse_latest_as_prompt(rollout, span);
         let name = self.graph.rollout(rollout).name.clone();
@@ -163,6 +169,7 @@ impl Sema<'_> {
     pub(crate) fn environment_of(&self, rollout: RolloutId) -> Option<&Reward> {
         match &self.nodes[self.origins[rollout.0 as usize].node].kind {
             NodeKind::Generate { with, .. } => Some(&self.graph.rewards[with.as_ref()?.env.0 as usize]),
+            // A `latest` points at itself until its source is known.
             NodeKind::Select { from, .. } if *from != rollout => self.environment_of(*from),
             _ => None,
         }
@@ -177,9 +184,11 @@ impl Sema<'_> {
     /// The value of a member, which is added to the outputs of the rollout's node on first use.
     fn member_value(&mut self, id: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
         // `.step` has an element per token of the unsplit responses.
-        let unsplit = self.split_source(id).filter(|_| member == Member::Step);
+        let unsplit = if member == Member::Step { self.split_source(id) } else { None };
         let rollout = self.graph.rollout(unsplit.unwrap_or(id));
-        let per_token = member == Member::Role && self.split_source(id).is_none()
+        // A turn has one role, but a whole episode has a role per token.
+        let is_role_of_episode = member == Member::Role && self.split_source(id).is_none();
+        let per_token = is_role_of_episode
             || matches!(
                 member,
                 Member::Step
@@ -190,7 +199,11 @@ impl Sema<'_> {
                     | Member::Turn
                     | Member::TurnReward
             );
-        let ty = Type { elem, axes: rollout.axes().into_iter().chain(per_token.then_some(rollout.tokens)).collect() };
+        let mut axes = rollout.axes();
+        if per_token {
+            axes.push(rollout.tokens);
+        }
+        let ty = Type { elem, axes };
 
         let node = self.origins[id.0 as usize].node;
         if let Some(&(_, value)) = self.nodes[node].kind.members().iter().find(|(m, _)| *m == member) {

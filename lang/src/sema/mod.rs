@@ -161,7 +161,7 @@ pub(crate) struct Origin {
     pub node: usize,
     /// The sampling temperature; `None` for responses from a dataset.
     pub temperature: Option<f64>,
-    /// The truncation under which the rollout is scored.
+    /// The truncation of the distribution, such as top-p, that forward passes over the rollout apply.
     pub truncation: Option<crate::graph::Truncation>,
 }
 
@@ -190,22 +190,22 @@ pub(crate) struct Sema<'a> {
     pub logged: Vec<(bool, String, Span)>,
     /// Models trained so far in the step, and where.
     pub trained: Vec<(ModelId, Span)>,
-    /// States and models that have their next value so far, and where.
+    /// The states, models and pools whose `next` statement has been lowered, each with the span of its name there.
     pub nexts: Vec<(String, Span)>,
     /// The condition of each row subset.
     pub conditions: HashMap<AxisId, ExprRef>,
-    /// Axes of selections, by the axis selected from and the selection.
+    /// The axes that selections have created, by the source axis and a key that identifies the selection.
     pub derived: HashMap<(AxisId, String), AxisId>,
     /// Expressions that have a vocabulary axis.
     pub vocabulary: vocabulary::Table,
     /// The provenance of each rollout.
     pub origins: Vec<Origin>,
-    /// Values of columns by node and column.
+    /// The expression of each column that was read, by the index of its `Load` node and the index of the column.
     pub columns: HashMap<(usize, usize), ExprRef>,
     /// Functions being inlined, as (module, item) indices.
-    pub stack: Vec<(usize, usize)>,
+    pub inline_stack: Vec<(usize, usize)>,
     /// The calls being inlined, outermost first.
-    pub sites: Vec<CallSite>,
+    pub call_sites: Vec<CallSite>,
     /// Models already reported as having the wrong head for a verb.
     pub wrong_head: BTreeSet<ModelId>,
     /// Functions that were inlined at least once.
@@ -219,7 +219,7 @@ pub(crate) struct Sema<'a> {
     /// Params, models, states and rewards in use, for the warnings about unused ones.
     pub used: BTreeSet<UsedItem>,
     /// Params without a usable value.
-    pub unset: BTreeSet<usize>,
+    pub unset_params: BTreeSet<usize>,
     /// Fixed axes that a sequence operator was applied to, in a command-line expression.
     pub sequences: BTreeSet<AxisId>,
     /// Whether the input is a command-line expression rather than a program.
@@ -229,7 +229,7 @@ pub(crate) struct Sema<'a> {
     /// Name resolutions and types, for editors.
     pub facts: Facts,
     /// Unresolved names by module, so that each is reported once.
-    pub missing: BTreeSet<(usize, String)>,
+    pub reported_names: BTreeSet<(usize, String)>,
     /// Paths of imported files, in the order met.
     pub imported: Vec<String>,
     /// `name=value` as given for this run.
@@ -263,20 +263,20 @@ impl<'a> Sema<'a> {
             vocabulary: vocabulary::Table::default(),
             origins: vec![],
             columns: HashMap::new(),
-            stack: vec![],
-            sites: vec![],
+            inline_stack: vec![],
+            call_sites: vec![],
             wrong_head: BTreeSet::new(),
             inlined: BTreeSet::new(),
             visits: 0,
             size: size::Size::default(),
             depth: 0,
             used: BTreeSet::new(),
-            unset: BTreeSet::new(),
+            unset_params: BTreeSet::new(),
             sequences: BTreeSet::new(),
             is_standalone: false,
             indexed_axis: IndexedAxis::default(),
             facts: Facts::default(),
-            missing: BTreeSet::new(),
+            reported_names: BTreeSet::new(),
             imported: vec![],
             overrides: vec![],
             settings: settings::Settings::default(),
@@ -305,7 +305,8 @@ impl<'a> Sema<'a> {
     /// The user's file in which to report a problem at `span`: the task, if the span or a call that leads to it is in the
     /// task, and otherwise the program.
     pub(crate) fn responsible_file(&self, span: Span) -> FileId {
-        let is_involved = |task: &FileId| span.file == *task || self.sites.iter().any(|site| site.span.file == *task);
+        let is_involved =
+            |task: &FileId| span.file == *task || self.call_sites.iter().any(|site| site.span.file == *task);
         self.task_file().filter(is_involved).unwrap_or(FileId(0))
     }
 
@@ -313,7 +314,7 @@ impl<'a> Sema<'a> {
     /// kept per call.
     fn relocate_to_caller(&mut self, mut diagnostic: Diagnostic) -> Option<Diagnostic> {
         let user_file = self.responsible_file(diagnostic.span().unwrap_or_default());
-        // These errors are in the library's own text.
+        // These are mistakes in the library's own text, whatever the arguments, so they stay where they are.
         let library_errors = [
             Code::Syntax,
             Code::UnknownName,
@@ -323,17 +324,20 @@ impl<'a> Sema<'a> {
             Code::Import,
             Code::BadRegex,
         ];
+        if diagnostic.has_code_in(&library_errors) {
+            return Some(diagnostic);
+        }
         let library_span = diagnostic.span().filter(|s| s.file != user_file);
-        let Some(at) = library_span.filter(|_| !diagnostic.has_code_in(&library_errors)) else {
+        let Some(at) = library_span else {
             return Some(diagnostic);
         };
-        let Some(call) = self.sites.iter().find(|s| s.span.file == user_file).map(|s| s.span) else {
+        let Some(call) = self.call_sites.iter().find(|s| s.span.file == user_file).map(|s| s.span) else {
             return Some(diagnostic);
         };
 
         // While the text at fault is a parameter's name, follow it to the caller's argument.
         let mut target = at;
-        for site in self.sites.iter().rev() {
+        for site in self.call_sites.iter().rev() {
             let word = self.sources.get(target.file).slice(target).to_string();
             match site.args.iter().find(|(name, _)| *name == word) {
                 Some((_, given)) => target = *given,
@@ -435,7 +439,7 @@ fn empty_graph(name: &str) -> Graph {
 
 /// The nearest of `names` to `name`, if it is close enough to be a typo.
 pub(crate) fn nearest<'n>(name: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
-    // Any two short names are within a small edit distance.
+    // The allowed edit distance grows with the length. It is 0 for very short names, which all resemble each other.
     let limit = match name.chars().count() {
         0..=2 => 0,
         length => (length / 3).max(1),

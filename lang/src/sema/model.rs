@@ -42,7 +42,7 @@ impl Sema<'_> {
     /// Lowers the kind of a model; its options are read by [`Sema::model`] once all models are declared.
     pub(crate) fn model_kind(&mut self, item: &ast::Model) -> Option<Model> {
         let call = self.with_options(&item.name.text, &item.value);
-        let (callee, args) = self.source_call(&call)?;
+        let (callee, args) = self.call_parts(&call)?;
         let (kind, init) = match callee.text.as_str() {
             "causal" => {
                 let (checkpoint, span, init) = self.checkpoint(callee, args)?;
@@ -75,6 +75,8 @@ impl Sema<'_> {
         self.graph.models.push(without_options(name, kind));
         let id = ModelId(self.graph.models.len() as u32 - 1);
 
+        // Options from the command line are applied to a syntax tree, so an empty call `scalar()` stands in for the
+        // declaration.
         let callee = Name { text: "scalar".into(), span: name.span };
         let kind = ExprKind::Call { callee, args: vec![], axes: vec![] };
         let call = self.with_options(&name.text, &Expr { id: ast::ExprId(0), span: name.span, kind });
@@ -87,7 +89,7 @@ impl Sema<'_> {
         let mut init = Init::Checkpoint;
         let mut checkpoint_arg = args.iter().find(|a| a.label.is_none()).map(|a| &a.value);
         if let Some(init_arg) = args.iter().find(|a| is_labelled(a, "init")) {
-            let (random, init_args) = self.source_call(&init_arg.value)?;
+            let (random, init_args) = self.call_parts(&init_arg.value)?;
             if random.text != "random" {
                 let message = format!("no initialisation `{}`", random.text);
                 return self.fail(
@@ -122,7 +124,7 @@ impl Sema<'_> {
         self.keyword(&arg.value, "per", [("token", Per::Token), ("response", Per::Response)])
     }
 
-    /// A bare word, or text.
+    /// Evaluates an option that may be written as a bare word, as in `dtype: bf16`, or as a constant text.
     pub(crate) fn word(&mut self, expr: &Expr, what: &str) -> Option<String> {
         match &expr.kind {
             ExprKind::Name(n) if self.item(n, self.module_of(expr.span)).is_none() => Some(n.clone()),
@@ -145,7 +147,7 @@ impl Sema<'_> {
     }
 
     fn model_options(&mut self, id: ModelId, call: &Expr) {
-        let Some((callee, args)) = self.source_call(call) else {
+        let Some((callee, args)) = self.call_parts(call) else {
             return;
         };
         let is_frozen = callee.text == "frozen";

@@ -19,7 +19,7 @@ pub(crate) enum Def {
     Model(ModelId),
     Reward(RewardId),
     State(StateId),
-    /// A function of a module: an item of its file, or the function of this index of a library.
+    /// A function. `item` indexes the items of the module's file, or the functions of a standard library module.
     Fn {
         module: usize,
         item: usize,
@@ -44,7 +44,7 @@ pub(crate) struct Module {
     /// Items and imports, with the place that introduced them.
     pub names: BTreeMap<String, (Def, Span)>,
     /// Whether its imports are being resolved; reaching it again is an import cycle.
-    pub open: bool,
+    pub is_importing: bool,
     /// The lazily parsed functions of a standard library module.
     pub library: Option<Library>,
     /// Functions that were called.
@@ -67,7 +67,7 @@ impl Sema<'_> {
             name: name.into(),
             file: Rc::new(file),
             names: BTreeMap::new(),
-            open: true,
+            is_importing: true,
             library: None,
             functions: BTreeMap::new(),
         });
@@ -97,7 +97,7 @@ impl Sema<'_> {
     pub(crate) fn add_prelude(&mut self) {
         let text = rlhf_stdlib::module("std.prelude").unwrap_or_default();
         let index = self.add_library("std.prelude", text);
-        self.modules[index].open = false;
+        self.modules[index].is_importing = false;
     }
 
     /// Adds a module of the standard library.
@@ -140,7 +140,7 @@ impl Sema<'_> {
                 self.import(index, import);
             }
         }
-        self.modules[index].open = false;
+        self.modules[index].is_importing = false;
     }
 
     fn import(&mut self, index: usize, import: &Use) {
@@ -172,7 +172,8 @@ impl Sema<'_> {
     /// The path of an import, relative to the program's folder. A task's imports are written relative to the task's own
     /// folder, since programs anywhere may use it.
     fn imported_path(&self, importer: usize, path: &str) -> String {
-        let is_within_task = |task: &&str| self.modules[..=importer].iter().any(|m| m.open && m.name == *task);
+        // The importer belongs to the task if the task's own imports are still being resolved.
+        let is_within_task = |task: &&str| self.modules[..=importer].iter().any(|m| m.is_importing && m.name == *task);
         match self.override_value("task").filter(is_within_task).and_then(|task| task.rsplit_once('/')) {
             Some((folder, _)) if !path.starts_with(['/', '~']) => format!("{folder}/{path}"),
             _ => path.into(),
@@ -208,8 +209,8 @@ impl Sema<'_> {
     /// Imports a library file, relative to the program.
     pub(crate) fn load_file(&mut self, path: &str, span: Span) -> Option<usize> {
         if let Some(known) = self.modules.iter().position(|m| m.name == path) {
-            if self.modules[known].open {
-                let importing = self.modules[known..].iter().filter(|m| m.open);
+            if self.modules[known].is_importing {
+                let importing = self.modules[known..].iter().filter(|m| m.is_importing);
                 let mut names: Vec<String> = importing.map(|m| format!("`{}`", m.name)).collect();
                 names.push(format!("`{path}`"));
                 let cycle = names.join(" → ");
@@ -280,7 +281,7 @@ impl Sema<'_> {
         for candidate in &names {
             let is_similar = strsim::osa_distance(&name.text, candidate) <= 3 || candidate.starts_with(&name.text);
             if is_similar {
-                self.missing.insert((importer, candidate.clone()));
+                self.reported_names.insert((importer, candidate.clone()));
             }
         }
 

@@ -7,8 +7,8 @@ use crate::graph::Builtin;
 use super::{Env, LocalKind, PROGRAM, Sema, Val};
 
 impl Sema<'_> {
-    /// L005 for functions named like a built-in one. Also checks the uncalled functions of the main file; in a program
-    /// they get L001.
+    /// Checks the functions of the main file. One that is named like a built-in gets L005. One that was never inlined
+    /// has the names in its body checked, and gets L001 if the file is a program and not a library.
     pub(crate) fn check_uncalled_functions(&mut self, file: &ast::File, is_program: bool) {
         for (index, item) in file.items.iter().enumerate() {
             let ItemKind::Fn(function) = &item.kind else {
@@ -27,7 +27,7 @@ impl Sema<'_> {
                 continue;
             }
             self.check_function_names(function, index);
-            // `score=` takes the place of `default_score`.
+            // `default_score` is not unused just because this run replaces it with `score=`.
             let is_default = function.name.text == "default_score" && self.task.is_some();
             if is_program && !is_default && !self.failed() && !function.name.text.starts_with('_') {
                 self.report(
@@ -55,7 +55,7 @@ impl Sema<'_> {
         }
 
         // The stack entry makes messages say "this function".
-        self.stack.push((PROGRAM, item));
+        self.inline_stack.push((PROGRAM, item));
         for param in &function.params {
             if let Some(default) = &param.default {
                 self.check_expr_names(default, &mut env);
@@ -68,7 +68,7 @@ impl Sema<'_> {
             }
         }
         self.check_expr_names(&function.value, &mut env);
-        self.stack.pop();
+        self.inline_stack.pop();
     }
 
     fn check_expr_names(&mut self, expr: &Expr, env: &mut Env) {
@@ -81,7 +81,7 @@ impl Sema<'_> {
             ExprKind::Name(name) => {
                 let is_defined = env.find(name).is_some()
                     || self.item(name, PROGRAM).is_some()
-                    || self.is_task_module(PROGRAM) && self.task_definition(name).is_some()
+                    || (self.is_task_module(PROGRAM) && self.task_definition(name).is_some())
                     || matches!(name.as_str(), "iteration" | "iterations");
                 if !is_defined {
                     self.unknown_name::<()>(name, expr.span, env);

@@ -17,7 +17,7 @@ fn is_decay(v: f64) -> bool {
 impl Sema<'_> {
     /// Lowers `adamw(lr: 1e-5, …)`.
     pub(crate) fn optim(&mut self, expr: &Expr) -> Option<Optim> {
-        let (callee, args) = self.source_call(expr)?;
+        let (callee, args) = self.call_parts(expr)?;
         if callee.text != "adamw" {
             return self.fail(
                 Diagnostic::error(Code::UnknownName, callee.span, format!("no optimizer `{}`", callee.text))

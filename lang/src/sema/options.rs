@@ -1,6 +1,9 @@
 //! Options that an item gets from elsewhere: from a shared record, or from the command line, as in `policy.optim.eps=1e-6`.
 //!
 //! They are inserted into a copy of the item's syntax tree, so they are checked like the options written there.
+//!
+//! A *shared record* is a function without parameters whose value is a record, such as `fn tuning() = { dtype: bf16 }`.
+//! Passing its name to an item, as in `causal(base, tuning)`, passes each field as an option.
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -39,16 +42,23 @@ impl Sema<'_> {
         let mut data = declared.clone();
         data.name.text = self.override_name(&declared.name.text).into();
 
-        // Held-out rows from the command line are laid out like the training rows, unless they are mapped themselves.
-        let training = self.training_rows_name().filter(|_| self.replacement(&data.name.text).is_some());
-        let is_trained = |step: &ast::Step| step.batches.iter().any(|batch| batch.over.text == data.name.text);
-        let inherited = training.filter(|_| !self.written_step().is_some_and(is_trained));
-        for name in inherited.map_or(vec![], |training| self.option_overrides(&training)) {
-            self.map_column(&name, &mut data);
+        // A file that the command line gives for an evaluation inherits the column mappings of the training data. Its own
+        // mappings are applied afterwards, so they win.
+        let is_replaced = self.replacement(&data.name.text).is_some();
+        let is_trained_on =
+            self.written_step().is_some_and(|step| step.batches.iter().any(|batch| batch.over.text == data.name.text));
+        if is_replaced
+            && !is_trained_on
+            && let Some(training) = self.training_rows_name()
+        {
+            for name in self.option_overrides(&training) {
+                self.map_column(&name, &mut data);
+            }
         }
 
         for name in self.option_overrides(&data.name.text) {
-            if self.map_column(&name, &mut data).is_none() {
+            let is_column = self.map_column(&name, &mut data).is_some();
+            if !is_column {
                 self.set_option(&name, &mut data.source);
             }
         }
@@ -59,11 +69,13 @@ impl Sema<'_> {
     /// Returns `None` if the override is not a column of this dataset, as with `DATA.split=test`.
     fn map_column(&mut self, name: &str, data: &mut ast::Data) -> Option<()> {
         let (item, column) = name.split_once('.')?;
+        // Each override is a source text of its own, so this span covers all of `name=value`.
         let span = Span { lo: 0, ..self.option_value(name)?.span };
 
         if data.columns.iter().all(|declared| declared.name.text != column) {
             let is_workbook = matches!(&data.source.kind, ExprKind::Call { callee, .. } if callee.text == "xlsx");
-            if DATA_OPTIONS.contains(&column) || is_workbook && column == "sheet" || data.is_pool() {
+            let is_option = DATA_OPTIONS.contains(&column) || (is_workbook && column == "sheet");
+            if is_option || data.is_pool() {
                 return None;
             }
 
@@ -74,7 +86,8 @@ impl Sema<'_> {
                 matches!(&data.source.kind, ExprKind::Call { args, .. } if labelled(args, "trl").is_some());
             let is_prompt_part = has_trl_option && PROMPT_PARTS.contains(&column);
             if !is_prompt_part && (is_typo || !has_reward) {
-                if item != data.name.text {
+                let is_inherited_mapping = item != data.name.text;
+                if is_inherited_mapping {
                     return None;
                 }
                 let others = if has_reward { ", and those that the function of `score=` names" } else { "" };
@@ -99,7 +112,7 @@ impl Sema<'_> {
     }
 
     /// The fields of `fn name() = { … }`.
-    pub(super) fn record_named(&mut self, name: &str, module: usize) -> Option<Vec<Arg>> {
+    pub(super) fn shared_record(&mut self, name: &str, module: usize) -> Option<Vec<Arg>> {
         let Def::Fn { module, item } = self.item(name, module)? else { return None };
         let function = self.function(module, item).filter(|f| f.params.is_empty() && f.bindings.is_empty())?;
         let ExprKind::Record(fields) = &function.value.kind else { return None };
@@ -107,8 +120,9 @@ impl Sema<'_> {
         Some(fields.clone())
     }
 
-    /// Skips an option of a disabled feature, such as `alpha` without LoRA. `--help` still lists its setting, and a value from
-    /// the command line gets L002.
+    /// Skips an option of a disabled feature, such as `alpha` without LoRA. If its value names a setting, that setting
+    /// is still evaluated, so that `--help` lists it. If the option came from the command line, L002 says that it has
+    /// no effect.
     pub(super) fn skip_option(&mut self, option: &Expr, help: &str) {
         if let ExprKind::Name(name) = &option.kind {
             self.shared_param(name);
@@ -126,7 +140,7 @@ impl Sema<'_> {
         args.retain(|arg| {
             let Arg { label: None, value: Expr { kind: ExprKind::Name(name), span, .. } } = arg else { return true };
             let module = self.module_of(*span);
-            let Some(fields) = self.record_named(name, module) else { return true };
+            let Some(fields) = self.shared_record(name, module) else { return true };
             self.record_callee(&Name { text: name.clone(), span: *span }, module);
             shared.extend(fields);
             false
@@ -134,7 +148,8 @@ impl Sema<'_> {
         add_missing(args, shared);
     }
 
-    /// The run's options of an item, in an order that does not depend on the command line.
+    /// The names of the overrides that begin with `ITEM.`. They are sorted, so their order on the command line does not
+    /// matter.
     pub(super) fn option_overrides(&self, item: &str) -> Vec<String> {
         let names = self.overrides.iter().map(|(name, _)| name);
         let of_item = names.filter(|name| name.split_once('.').is_some_and(|(first, _)| first == item));

@@ -33,7 +33,8 @@ impl Sema<'_> {
         self.diagnostics.extract_if(.., |diagnostic| diagnostic.code == Code::MissingParam).collect()
     }
 
-    /// Reports those errors of [`Sema::open_program`] whose params were read.
+    /// Takes the missing-value errors that [`Sema::open_program`] returned, and reports those whose param the
+    /// expression has read.
     pub(crate) fn report_read_params(&mut self, errors: Vec<Diagnostic>) {
         for error in errors {
             let index = self.graph.params.iter().position(|param| Some(param.span) == error.span());

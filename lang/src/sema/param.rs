@@ -47,7 +47,7 @@ impl Sema<'_> {
         let value = self.param(declared, given.as_deref());
         let index = self.graph.params.len();
         if value.is_none() {
-            self.unset.insert(index);
+            self.unset_params.insert(index);
         }
 
         let slice = |s: Span| self.sources.get(s.file).slice(s).to_string();
@@ -67,7 +67,10 @@ impl Sema<'_> {
     /// Records an override that no `param` declares, so that runs store, compare and sweep it like any other.
     pub(super) fn record_override(&mut self, name: &ast::Name, kind: &str, doc: String) {
         let is_new = self.graph.params.iter().all(|param| param.name != name.text);
-        let Some(value) = self.override_value(&name.text).filter(|_| is_new).map(String::from) else { return };
+        if !is_new {
+            return;
+        }
+        let Some(value) = self.override_value(&name.text).map(String::from) else { return };
         self.used.insert(UsedItem::Param(self.graph.params.len()));
         self.graph.params.push(Param {
             name: name.text.clone(),
@@ -102,8 +105,10 @@ impl Sema<'_> {
         // An overridden default is still checked, except for shared params: their default and range may come from
         // different files.
         let is_checked = given.is_none() || self.settings.module.is_none();
-        let default =
-            declared.default.as_ref().filter(|_| is_checked).map(|e| self.param_default(declared, e, &domain, &range));
+        let default = match &declared.default {
+            Some(expr) if is_checked => Some(self.param_default(declared, expr, &domain, &range)),
+            _ => None,
+        };
         if let Some(text) = given {
             return self.parse_override(declared, text, &domain, &range);
         }
@@ -167,7 +172,8 @@ impl Sema<'_> {
         domain: &Domain,
         range: &Option<Limits>,
     ) -> Option<Const> {
-        // The stored program is sealed by value, so the parts of a computed secret would stay readable.
+        // A run hides a secret in its stored copy of the program by searching for the value. It would not find the
+        // parts of a default such as `"ab" + "cd"`.
         if matches!(domain, Domain::Secret) && !matches!(expr.kind, ExprKind::Text(_)) {
             let message = format!("`{}` is a secret, so its default must be a single string", declared.name.text);
             let help = "leave out the default, and give the value with the run";

@@ -86,7 +86,7 @@ impl Sema<'_> {
     }
 
     fn cluster(&mut self, expr: &Expr) -> Option<Cluster> {
-        let (callee, args) = self.source_call(expr)?;
+        let (callee, args) = self.call_parts(expr)?;
         if callee.text != "cluster" {
             return self.fail(
                 Diagnostic::error(
@@ -117,7 +117,7 @@ impl Sema<'_> {
     }
 
     fn placed_call(&mut self, call: &ast::PlaceCall) -> Option<Placed> {
-        let (callee, args) = self.source_call(&call.devices)?;
+        let (callee, args) = self.call_parts(&call.devices)?;
         if callee.text != "gpus" {
             return self.fail(
                 Diagnostic::error(
@@ -186,7 +186,8 @@ impl Sema<'_> {
 
         let mut env = Env::of_program();
         let e = &option.value;
-        let lowest = usize::from(name.text != "zero");
+        // The ZeRO stage may be 0; the other numbers are counts.
+        let lowest = if name.text == "zero" { 0 } else { 1 };
         let value = match ty {
             SettingType::Int => Setting::Int(self.integer(e, &mut env, &name.text, (lowest, MAX_ROWS))?),
             SettingType::Bool => Setting::Bool(self.bool_of(e, &mut env, &name.text)?),

@@ -1,5 +1,8 @@
 //! Pools: their declaration, their columns, and `append`.
 //!
+//! A *pool* is a dataset that starts empty and that the step fills with `next kept = append(…)`, like a replay buffer. A
+//! *cell* is the value of one column in one row. It may have group axes, as in `adv: float[G]`.
+//!
 //! A `rollout` column has the axes, the model and the temperature of the rollout that a later `append` stores in it.
 
 use crate::ast::{self, Arg, AxisPattern, Expr, ExprKind, ItemKind, Name, StmtKind, TypeKind};
@@ -77,8 +80,8 @@ impl Sema<'_> {
         }
     }
 
-    /// E010 for the bare name of a pool's column.
-    pub(crate) fn unqualified_pool_column(&mut self, name: &str, span: Span) -> Option<()> {
+    /// Fails with E010 if `name` is a column of a pool, which must be written as `POOL.name`.
+    pub(crate) fn check_not_pool_column(&mut self, name: &str, span: Span) -> Option<()> {
         let mut datasets = self.batches().iter().map(|batch| &self.graph.data[batch.data.0 as usize]);
         let Some(pool) = datasets.find(|data| data.pool.is_some() && data.columns.iter().any(|c| c.name == name))
         else {
@@ -202,7 +205,8 @@ impl Sema<'_> {
         })
     }
 
-    /// The axes in a column's type, resolved in the body at `used`.
+    /// Resolves the axis names in a column's type, such as the `G` of `float[G]`, in the scope where the column is
+    /// `used`.
     pub(super) fn cell_axes(&mut self, ty: &ast::Type, used: Span, env: &mut Env) -> Option<Vec<AxisId>> {
         let mut axes = vec![];
         for pattern in ty.axes.iter().flatten() {
@@ -211,7 +215,7 @@ impl Sema<'_> {
                 AxisPattern::Rest(_) => None,
             };
             match local.map(|l| &l.val) {
-                Some(Val::Axis(a)) if self.fixed_size(*a).is_some() && !self.is_rows(*a) => axes.push(*a),
+                Some(Val::Axis(a)) if self.is_group_axis(*a) => axes.push(*a),
                 Some(Val::Poison) => return None,
                 _ => {
                     let error = Diagnostic::error(
@@ -234,7 +238,7 @@ impl Sema<'_> {
             return Some(RolloutId(known as u32));
         }
 
-        let (source, appended_axes) = self.written_source(&pool.name, &name.text).unwrap_or_default();
+        let (source, appended_axes) = self.peek_append(&pool.name, &name.text).unwrap_or_default();
         let from = match env.find(&source).map(|l| &l.val) {
             Some(Val::Rollout(r)) => *r,
             Some(Val::Poison) => return None,
@@ -261,6 +265,7 @@ impl Sema<'_> {
             }
         };
 
+        // The axes along which `append` makes rows become the pool's row axis. The source's other axes are kept.
         let original = self.graph.rollout(from).clone();
         let is_kept = |a: &AxisId| !appended_axes.iter().any(|name| name == self.axis_name(*a));
         let mut pooled = Rollout {
@@ -275,8 +280,9 @@ impl Sema<'_> {
         Some(self.derived_rollout(from, Selection::Pooled(index), pooled, Scope::Step, name.span))
     }
 
-    /// Reads a pool's `append` from the syntax tree: the name that it passes for `column`, and the names of its axes.
-    pub(super) fn written_source(&self, pool: &str, column: &str) -> Option<(String, Vec<String>)> {
+    /// Looks ahead in the syntax tree to a pool's `append`, which may not be lowered yet. For `append([B, G], said:
+    /// roll)` and the column `said`, it returns the names `roll` and `[B, G]`.
+    pub(super) fn peek_append(&self, pool: &str, column: &str) -> Option<(String, Vec<String>)> {
         let args = self.written_step()?.body.iter().find_map(|stmt| match &stmt.kind {
             StmtKind::Next { name, value: Expr { kind: ExprKind::Call { args, .. }, .. } } if name.text == pool => {
                 Some(args)
@@ -287,17 +293,14 @@ impl Sema<'_> {
         Some((names(&labelled(column)?.value).pop()?, names(&labelled("axes")?.value)))
     }
 
+    /// Resolves the first argument of `append` to a row axis followed by any group axes.
     fn appended_axes(&mut self, pool: &Data, expr: &Expr, env: &mut Env) -> Option<Vec<AxisId>> {
         let named = self.axes_argument(expr, env, None, "appended along")?;
         let axes = self.sorted_axes(named.into_iter().map(|(a, _)| a).collect());
         let per = pool.pool?.per.and_then(|per| self.batch_of(per));
         let is_source = |rows: AxisId| self.is_rows(rows) && per.is_none_or(|per| per.rows == self.graph.origin(rows));
         match &axes[..] {
-            [rows, groups @ ..]
-                if is_source(*rows) && groups.iter().all(|a| self.fixed_size(*a).is_some() && !self.is_rows(*a)) =>
-            {
-                Some(axes)
-            }
+            [rows, groups @ ..] if is_source(*rows) && groups.iter().all(|a| self.is_group_axis(*a)) => Some(axes),
             _ => {
                 let error = Diagnostic::error(
                     Code::WrongKindOfAxis,
@@ -309,6 +312,8 @@ impl Sema<'_> {
         }
     }
 
+    /// Resolves the value of a `rollout` column. The rollout must have all of `axes`, but the first of them may be a
+    /// subset of its rows.
     fn appended_rollout(&mut self, expr: &Expr, axes: &[AxisId], env: &mut Env) -> Option<RolloutId> {
         if let Val::Rollout(rollout) = self.val(expr, env)? {
             let rollout_axes = self.graph.rollout(rollout).axes();

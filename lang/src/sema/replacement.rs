@@ -45,15 +45,19 @@ impl Sema<'_> {
 
         // The training rows, `held` and `score` can be replaced even if the task does not declare them under these names.
         if let Some(task) = &self.task {
-            let score = self.item("score", PROGRAM).is_some() || self.task_definition("score").is_some();
-            let shared =
-                [(task.imported_rows.as_deref(), "data"), (Some("held"), "data"), (score.then_some("score"), "reward")];
+            let has_score = self.item("score", PROGRAM).is_some() || self.task_definition("score").is_some();
+            let shared = [
+                (task.imported_rows.as_deref(), "data"),
+                (Some("held"), "data"),
+                (has_score.then_some("score"), "reward"),
+            ];
             for (name, keyword) in shared {
                 if let Some(name) = name.filter(|name| sources.iter().all(|known| known.name.text != *name)) {
                     let span = self.item_at(name, PROGRAM).map_or(task.rows.name.span, |(_, span)| span);
                     sources.push(Replaceable { name: Name { text: name.into(), span }, keyword, columns: vec![] });
                 }
             }
+            // If the program has a param of the same name, `name=value` sets that param.
             sources.retain(|source| self.declaration(PROGRAM, &source.name.text).is_none());
         }
         sources
@@ -102,7 +106,11 @@ impl Sema<'_> {
         Some(self.constant(&Const::Bool(is_replaced), span))
     }
 
-    /// Reads files by their extension, a sheet as `FILE:SHEET`, and anything else as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT` of `hf`.
+    /// Points a dataset at the source that the command line gives for it, if any. The source is one of:
+    ///
+    /// * `FILE:SHEET`, a sheet of a workbook;
+    /// * files or a glob, whose format follows from the extension;
+    /// * `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT`, a Hugging Face dataset.
     pub(super) fn replace_data(&mut self, declared: Data) -> Option<Data> {
         let Some(given) = self.replacement(&declared.name) else { return Some(declared) };
         if given.is_empty() || given.contains("://") {
@@ -127,17 +135,21 @@ impl Sema<'_> {
         if first.ends_with(".txt") && data.options.trl.is_some() && !first.contains('*') {
             return Some(Data { format: DataFormat::Lines, ..data });
         }
-        // Each file of a glob is read by its own extension.
-        if let Some(format) = DataFormat::of_file(first).or(first.contains('*').then_some(DataFormat::Jsonl)) {
-            let sheet = declared.split.filter(|_| format == DataFormat::Xlsx && declared.format == format);
+        // A glob needs no known extension, since each of its files is read by its own. JSONL is then a placeholder.
+        let glob_format = first.contains('*').then_some(DataFormat::Jsonl);
+        if let Some(format) = DataFormat::of_file(first).or(glob_format) {
+            let keeps_sheet = format == DataFormat::Xlsx && declared.format == DataFormat::Xlsx;
+            let sheet = if keeps_sheet { declared.split } else { None };
             return Some(Data { format, split: sheet, ..data });
         }
 
+        // Only colons after the last slash separate the config and the split.
         let (folders, name) = given.split_at(given.rfind('/').unwrap_or(0));
         let mut parts = name.splitn(3, ':').map(String::from);
         let path = format!("{folders}{}", parts.next()?);
         let mut parts = Vec::from_iter(parts);
-        let split = parts.pop().or(declared.split.filter(|_| declared.format == DataFormat::Hf));
+        let declared_split = if declared.format == DataFormat::Hf { declared.split } else { None };
+        let split = parts.pop().or(declared_split);
         Some(Data { format: DataFormat::Hf, path, split, config: parts.pop(), ..data })
     }
 
@@ -180,6 +192,7 @@ impl Sema<'_> {
             reward.secrets.clear();
         }
 
+        // A Python reward from the command line may ask for any column of the data. Services and environments may not.
         reward.options.columns = !is_url && reward.turns.is_none();
         reward.options.is_replaced = true;
         Some(Reward { source, ..reward })

@@ -1,4 +1,7 @@
 //! Calls of external rewards and of environments.
+//!
+//! Both are stored in `Graph::rewards`; an environment is an entry that has `turns`. The parameter `env` of the
+//! functions here is the scope of local names, not an environment.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -17,11 +20,11 @@ impl Sema<'_> {
         args: &[Arg],
         env: &mut Env,
     ) -> Option<ExprRef> {
-        self.reward_named(id, span, callee, args, env, None)
+        self.add_reward_node(id, span, callee, args, env, None)
     }
 
     /// `exact(roll.text, answer)`: a node, named by its binding or else by the reward.
-    pub(crate) fn reward_named(
+    pub(crate) fn add_reward_node(
         &mut self,
         id: RewardId,
         span: Span,
@@ -30,7 +33,7 @@ impl Sema<'_> {
         env: &mut Env,
         name: Option<&Name>,
     ) -> Option<ExprRef> {
-        let scope = self.in_body(span, &callee.text)?;
+        let scope = self.require_body(span, &callee.text)?;
         self.used.insert(UsedItem::Reward(id.0 as usize));
         if self.graph.rewards[id.0 as usize].turns.is_some() {
             let name = &callee.text;
@@ -49,15 +52,17 @@ impl Sema<'_> {
         }
 
         let mut operands = self.declared_arguments(id, callee, args, env)?;
-        // Reasoning is removed here, by reading `.answer`. A worker could not do it from the text alone if the prompt opens
-        // the reasoning, or if special tokens delimit it.
+        // A reward that must not see the reasoning gets `roll.answer` in place of `roll.text`. Its worker could not
+        // remove the reasoning from the text, since the opening tag may be in the prompt, or be a special token.
         let reward = &self.graph.rewards[id.0 as usize];
         let answer_only_count = match reward.options.thoughts {
             Some(Thoughts::Separate) => reward.params.len(),
-            _ => usize::from(reward.reads_answers()),
+            // The response is the first argument.
+            _ if reward.reads_answers() => 1,
+            _ => 0,
         };
         for (response, _) in operands.iter_mut().take(answer_only_count) {
-            *response = self.answer_in(*response).unwrap_or(*response);
+            *response = self.without_reasoning(*response).unwrap_or(*response);
         }
 
         let axes = self.join_axes(&mut operands, span)?;
@@ -74,6 +79,7 @@ impl Sema<'_> {
         }
 
         let mut args: Vec<ExprRef> = operands.iter().map(|(x, _)| *x).collect();
+        // An operand after the declared arguments is the `where:` condition.
         let condition = args.split_off(self.graph.rewards[id.0 as usize].params.len()).pop();
         let ty = Type { elem: self.graph.rewards[id.0 as usize].result, axes };
         let (node_name, at) = name.map_or((&callee.text, span), |n| (&n.text, n.span));
@@ -87,7 +93,8 @@ impl Sema<'_> {
         Some(self.emit(Op::Value(value), vec![], ty, span))
     }
 
-    /// Names the latest node, if it is an unnamed call of a reward whose result is `val`. Plans and timings call it by that name.
+    /// Renames the newest node to `name`, if it is the reward call that produced `val` and still has the reward's own
+    /// name. Plans and timings show the node's name.
     pub(super) fn name_reward_call(&mut self, val: &Val, name: &str) {
         if let Some(Node { name: node_name, kind: NodeKind::Reward { reward, value, .. }, .. }) = self.nodes.last_mut()
             && matches!(val, Val::Expr(result) if self.graph.expr(*result).op == Op::Value(*value))
@@ -112,7 +119,7 @@ impl Sema<'_> {
             return self.fail(error);
         }
 
-        let (callee, args) = self.source_call(expr)?;
+        let (callee, args) = self.call_parts(expr)?;
         let module = self.module_of(expr.span);
         self.record_callee(callee, module);
         let id = match self.item(&callee.text, module) {
@@ -173,7 +180,7 @@ impl Sema<'_> {
                     .label(declared, "declared here"),
                 );
             }
-            operands.push((self.by_step(x), at));
+            operands.push((self.with_row_per_step(x), at));
         }
 
         if let Some(Some(expr)) = matched.get(params.len()) {

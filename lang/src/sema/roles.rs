@@ -1,4 +1,7 @@
 //! A model per role of an agent: `generate({ planner: a, worker: b }, with: team(…))`.
+//!
+//! The node of such a call still has one `model`, called its *primary* model. It is the first declared among the models
+//! of the roles, or among the updated ones if there are any.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +81,8 @@ impl Sema<'_> {
     }
 }
 
-/// Gives each call with roles a primary model that changes, since `stale:` is ignored for a frozen one.
+/// Makes a model that the step updates the primary one of each call with roles, since `stale:` is ignored if the
+/// primary model never changes.
 pub(super) fn prefer_trained(nodes: &mut [Node]) {
     let updated_models = Vec::from_iter(nodes.iter().filter_map(|node| node.kind.changes()));
     for node in nodes {

@@ -1,4 +1,7 @@
 //! `generate` and `answer`: prompts with responses, and the axes they introduce.
+//!
+//! The *bracket* is the `[G: 8, T: ..64]` after a call, and a *binder* is one of its entries. The last binder
+//! introduces the token axis. A binder before it is the *group* axis, along which a prompt has several responses.
 
 use super::start::StartArguments;
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
@@ -25,6 +28,8 @@ impl Sema<'_> {
     ) -> Option<Val> {
         let args = &self.with_task_sampling(args, env);
         let with = args.iter().find(|arg| arg.label.as_ref().is_some_and(|l| l.text == "with"));
+        // An agent takes no prompt. If `with:` is invalid, this is `None`, and the prompt is optional to avoid a second
+        // error.
         let has_agent = with.map_or(Some(false), |arg| self.is_agent(&arg.value));
         let slots = [
             required("model"),
@@ -48,7 +53,7 @@ impl Sema<'_> {
         let matched = self.arguments(callee, args, &slots)?;
         let option = |name: &str| matched[slots.iter().position(|slot| slot.name == name)?];
 
-        let scope = self.in_body(span, "generate")?;
+        let scope = self.require_body(span, "generate")?;
         if self.train_block.is_some() {
             return self.fail(
                 Diagnostic::error(Code::Misplaced, span, "`generate` cannot appear in a `train` block")
@@ -110,7 +115,9 @@ impl Sema<'_> {
         };
         let mut prompt = prompt_operand.0;
         self.assign_roles(roles, with.as_mut(), &sampling, option("model")?.span)?;
-        if let Some(expr) = option("prefix").filter(|_| with.is_some()) {
+        if let Some(expr) = option("prefix")
+            && with.is_some()
+        {
             let error = Diagnostic::error(Code::BadOption, expr.span, "an episode cannot have a `prefix:`");
             return self.fail(error.help("put the text into the prompt, or leave out `with:`"));
         }
@@ -263,7 +270,7 @@ impl Sema<'_> {
     ) -> Option<Val> {
         let [prompt_arg, text_arg, end_arg] =
             self.fixed_arguments(callee, args, &[required("prompt"), optional("text"), label("end")])?;
-        let scope = self.in_body(span, "answer")?;
+        let scope = self.require_body(span, "answer")?;
         if self.graph.models.is_empty() {
             return self.fail(Diagnostic::error(
                 Code::WrongModel,
@@ -285,6 +292,7 @@ impl Sema<'_> {
         }
         let prompt_axes = self.join_axes(&mut operands, span)?;
         let [prompt, text] = [0, 1].map(|index| operands[index].0);
+        // `end: true` is the default, so it is not stored.
         let end = operands.get(2).map(|(end, _)| *end).filter(|end| self.graph.expr(*end).op != Op::Bool(true));
 
         if axes.len() != 1 {
@@ -319,7 +327,8 @@ impl Sema<'_> {
         self.per_response(end, "end", expr.span)
     }
 
-    /// The prompt and its response: a text, or the messages that continue a chat.
+    /// Lowers the response `expr` of `answer`, and returns the prompt and the response. If the response is a list of
+    /// messages, a `chat(text)` prompt is converted to messages too.
     fn with_response(
         &mut self,
         (mut prompt, is_chat): (ExprRef, bool),
@@ -340,10 +349,10 @@ impl Sema<'_> {
                 let prompt = self.quote(prompt_span);
                 let message = format!("{quoted} is a chat, and the prompt {prompt} is text");
                 let error = Diagnostic::error(Code::WrongType, at, message).label(prompt_span, "the prompt");
-                let whole = quoted.trim_matches('`');
-                return self.fail(error.help(match self.other_chat(whole) {
+                let conversation = quoted.trim_matches('`');
+                return self.fail(error.help(match self.other_chat(conversation) {
                     Some(other) => format!(
-                        "use the common prefix as the prompt: `p = common_prefix({whole}, {other})`, then `answer(p, remove_prefix({whole}, p))`"
+                        "use the common prefix as the prompt: `p = common_prefix({conversation}, {other})`, then `answer(p, remove_prefix({conversation}, p))`"
                     ),
                     None => "wrap the prompt in `chat(…)`; for a whole conversation, use `answer(messages)`"
                         .into(),
@@ -352,7 +361,7 @@ impl Sema<'_> {
             _ => return self.wrong_type("`answer`", "text or a chat", text, at),
         }
 
-        let text = self.by_step(text);
+        let text = self.with_row_per_step(text);
         self.check_not_per_token(text, at)?;
         Some((prompt, text))
     }
@@ -362,8 +371,10 @@ impl Sema<'_> {
         let data = self.datasets().next()?;
         let chats = data.columns.iter().filter(|c| c.elem == Elem::Chat);
         let names: Vec<&str> = chats.map(|c| c.name.as_str()).collect();
-        let is_chat_column = names.contains(&column);
-        names.into_iter().find(|name| is_chat_column && *name != column)
+        if !names.contains(&column) {
+            return None;
+        }
+        names.into_iter().find(|name| *name != column)
     }
 
     /// Splits a conversation into the messages before the first assistant message, and the rest.
@@ -375,8 +386,8 @@ impl Sema<'_> {
                 .fail(Diagnostic::error(Code::WrongArguments, at, message).help("as in `answer(question, answer)`"));
         }
 
-        let prompt = self.on_chat(TextOp::Opening, vec![messages], at);
-        let rest = self.on_chat(TextOp::RemovePrefix, vec![messages, prompt], at);
+        let prompt = self.chat_operation(TextOp::Opening, vec![messages], at);
+        let rest = self.chat_operation(TextOp::RemovePrefix, vec![messages, prompt], at);
         Some((prompt, rest))
     }
 
@@ -413,7 +424,7 @@ impl Sema<'_> {
             }
         };
 
-        let x = self.by_step(x);
+        let x = self.with_row_per_step(x);
         self.check_not_per_token(x, expr.span)?;
         Some((x, chat))
     }
@@ -438,7 +449,8 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// The group axis of a bracket, if it has one. The call's arguments may use it.
+    /// Binds the group axis of a bracket, ahead of the token axis, so that arguments such as `where:` can use it.
+    /// Returns `Some(None)` if the bracket has no group axis, and `None` after an error.
     pub(super) fn group_binder(
         &mut self,
         callee: &Name,

@@ -1,4 +1,7 @@
 //! `rows D = B where c`: row subsets, and the narrowing of values to them.
+//!
+//! `D` is a new axis with those rows of its *parent* `B` for which `c` holds. To *narrow* a value over `B` is to keep
+//! only the rows of `D`. That happens implicitly wherever it is combined with a value over `D`.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -22,6 +25,7 @@ impl Sema<'_> {
         }
     }
 
+    /// Lowers the condition and the options of a `rows` statement, and returns the axis of the subset.
     fn subset(&mut self, name: &Name, of: &Name, cond: &Expr, options: &[Arg], env: &mut Env) -> Option<AxisId> {
         if self.train_block.is_some() {
             return self.fail(
@@ -94,19 +98,22 @@ impl Sema<'_> {
         Some(axis)
     }
 
-    /// Broadcasts a scalar boolean over a row axis.
+    /// Broadcasts a scalar boolean over a row axis, as `x and x` with that axis in its type. For a subset, the second
+    /// operand is the subset's condition, which supplies the number of rows.
     fn broadcast_to_rows(&mut self, x: ExprRef, rows: AxisId, span: Span) -> ExprRef {
         let args = vec![x, self.subset_condition(rows).unwrap_or(x)];
         self.emit(Op::Binary(Binary::And), args, Type { elem: Elem::Bool, axes: vec![rows] }, span)
     }
 
-    /// The condition of a subset, narrowed to that subset. Reading it makes a node depend on the selection.
+    /// The condition of a subset, narrowed to that subset, so it has one `true` per selected row. A node reads it to
+    /// learn the number of rows. `None` if the axis is not a subset.
     pub(crate) fn subset_condition(&mut self, subset: AxisId) -> Option<ExprRef> {
         let condition = *self.conditions.get(&subset)?;
         Some(self.narrow_to(condition, subset))
     }
 
-    /// With `rounds:`, the statements above repeat on new batches, and their results are concatenated.
+    /// Checks and records `rounds:`. The run then repeats the statements above `rows` on new batches, until `limit`
+    /// rows satisfy the condition or `rounds` batches are used, and concatenates the results.
     fn refill(&mut self, condition: ExprRef, limit: Option<usize>, rounds: usize, at: Span) -> Option<()> {
         let rows = self.ty(condition).axes[0];
         let Op::Value(condition) = self.graph.expr(condition).op else {
@@ -118,8 +125,8 @@ impl Sema<'_> {
                     .help("as in `limit: 8, rounds: 4`"),
             );
         };
-        if self.body.as_ref()?.scope != Scope::Step || self.graph.refill.is_some() || self.graph.axis(rows).of.is_some()
-        {
+        let is_from_selection = self.graph.axis(rows).of.is_some();
+        if self.body.as_ref()?.scope != Scope::Step || self.graph.refill.is_some() || is_from_selection {
             let error = Diagnostic::error(
                 Code::Misplaced,
                 at,
@@ -132,10 +139,9 @@ impl Sema<'_> {
             return self.fail(error.help("every round would take the same rows; use a larger batch"));
         }
 
-        let is_per_row = |axes: &[AxisId]| {
-            axes.first()
-                .is_some_and(|a| *a == rows || self.graph.steps(*a).is_some() && self.graph.axis(*a).of == Some(rows))
-        };
+        let is_steps_of_rows =
+            |axis: AxisId| self.graph.steps(axis).is_some() && self.graph.axis(axis).of == Some(rows);
+        let is_per_row = |axes: &[AxisId]| axes.first().is_some_and(|axis| *axis == rows || is_steps_of_rows(*axis));
         let is_repeatable = |node: &&Node| match &node.kind {
             NodeKind::Train(_) | NodeKind::EmaUpdate { .. } => false,
             NodeKind::Generate { rollout, .. } | NodeKind::Forward(Forward { rollout, .. }) => {
@@ -245,6 +251,7 @@ impl Sema<'_> {
             return x;
         }
 
+        // The parent may be a subset itself, so narrow to it first.
         let x = self.narrow_to(x, parent);
         if self.ty(x).axes.contains(&parent) { self.restrict(x, parent, subset) } else { x }
     }
@@ -274,8 +281,12 @@ impl Sema<'_> {
         self.emit(Op::Restrict(subset), vec![x, condition], ty, span)
     }
 
-    /// The ragged axis `source` after a selection along its parent `by`, which is replaced by `into` or removed. The same
-    /// selection gives the same axis.
+    /// The axis that `source` becomes after a selection along the axis `by`. Among its parents, `by` is replaced by
+    /// `into`, or removed if that is `None`. For example, selecting rows `D` of `B` turns the tokens of `[B, G]` into
+    /// tokens of `[D, G]`.
+    ///
+    /// `key` identifies the selection. Equal keys give the same axis, so values that are selected alike can be
+    /// combined.
     pub(crate) fn derived_axis(&mut self, source: AxisId, key: &str, by: AxisId, into: Option<AxisId>) -> AxisId {
         let key = (source, key.to_string());
         if let Some(known) = self.derived.get(&key) {
@@ -298,7 +309,8 @@ impl Sema<'_> {
         exact.or_else(|| axes.iter().copied().find(|candidate| self.same_axis(*candidate, axis)))
     }
 
-    /// Whether two axes are the same, ignoring selections of responses.
+    /// Whether two axes count as one in a program. The axis that `top` derives from `G` is also named `G` and matches
+    /// it; a row subset has its own name and does not.
     pub(crate) fn same_axis(&self, a: AxisId, b: AxisId) -> bool {
         let name = |x: AxisId| &self.graph.axis(x).name;
         a == b || (self.graph.origin(a) == self.graph.origin(b) && name(a) == name(b))

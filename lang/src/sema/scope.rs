@@ -104,7 +104,8 @@ impl Sema<'_> {
             "iteration" => Op::Iteration,
             "iterations" => Op::Iterations,
             _ => {
-                return self.unqualified_pool_column(name, span).and_then(|()| self.unknown_name(name, span, env));
+                self.check_not_pool_column(name, span)?;
+                return self.unknown_name(name, span, env);
             }
         };
         let val = Val::Expr(self.counter(counter, span));
@@ -128,7 +129,7 @@ impl Sema<'_> {
         match def {
             Def::Param(param) => {
                 self.used.insert(UsedItem::Param(*param));
-                if self.unset.contains(param) {
+                if self.unset_params.contains(param) {
                     return None;
                 }
                 let value = self.graph.params.get(*param)?.value.clone();
@@ -138,7 +139,10 @@ impl Sema<'_> {
                 let index = self.record_setting(name, span)?;
                 self.item_value(&Def::Param(index), name, span)
             }
-            Def::FromTask => self.in_body(span, name).and_then(|_| self.task_value(name, span)),
+            Def::FromTask => {
+                self.require_body(span, name)?;
+                self.task_value(name, span)
+            }
             Def::Fn { module, item }
                 if self.is_task_module(*module) && self.function(*module, *item)?.params.is_empty() =>
             {
@@ -158,7 +162,11 @@ impl Sema<'_> {
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
                     .help(format!("as in `{name}(…)`")),
             ),
-            Def::Poison => self.check_not_left_out(&Name { text: name.into(), span }).and(None),
+            Def::Poison => {
+                // A dataset that was given as `none` is poisoned without an error, so its use is reported here.
+                self.check_not_left_out(&Name { text: name.into(), span })?;
+                None
+            }
         }
     }
 
@@ -192,13 +200,20 @@ impl Sema<'_> {
 
     /// An abridged declaration of the body's first dataset, for messages.
     fn abridged_dataset(&self, env: &Env) -> Option<String> {
-        let data = self.datasets().next().filter(|_| env.module == PROGRAM)?;
+        if env.module != PROGRAM {
+            return None;
+        }
+        let data = self.datasets().next()?;
         Some(format!("`data {} = … {{ … }}`", data.name))
     }
 
     /// Reports an unknown name, with a similar name or its later binding.
     pub(crate) fn unknown_name<T>(&mut self, name: &str, span: Span, env: &Env) -> Option<T> {
-        if self.may_be_unparsed(name, env) || !self.missing.insert((env.module, name.to_string())) {
+        if self.may_be_unparsed(name, env) {
+            return None;
+        }
+        let is_first_report = self.reported_names.insert((env.module, name.to_string()));
+        if !is_first_report {
             return None;
         }
 
@@ -233,7 +248,7 @@ impl Sema<'_> {
                 });
         } else {
             // Each suggestion scans all names in scope, so their number is limited.
-            let names = if self.missing.len() > MAX_SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
+            let names = if self.reported_names.len() > MAX_SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
             if let Some(similar) = nearest(name, names.iter().map(String::as_str)) {
                 error = error
                     .help(format!("a similar name is in scope: `{similar}`"))
@@ -249,16 +264,22 @@ impl Sema<'_> {
 
     /// A param of the program that is declared further down.
     fn param_below(&self, name: &str, env: &Env) -> Option<Span> {
-        let file = &self.modules.get(env.module).filter(|_| env.module == PROGRAM)?.file;
+        if env.module != PROGRAM {
+            return None;
+        }
+        let file = &self.modules.get(PROGRAM)?.file;
         file.items.iter().find_map(|item| match &item.kind {
             ItemKind::Param(p) if p.name.text == name => Some(p.name.span),
             _ => None,
         })
     }
 
-    /// A column of which a built-in name may be a misspelling.
+    /// If `name` is a built-in function, a column with a similar name: `answer` may have been meant as the column
+    /// `answers`.
     fn near_column(&self, name: &str, env: &Env) -> Option<String> {
-        Builtin::named(name).filter(|_| env.columns)?;
+        if !env.columns || Builtin::named(name).is_none() {
+            return None;
+        }
         let data = self.datasets().next()?;
         let names = data.columns.iter().map(|c| c.name.as_str());
         nearest(name, names).map(str::to_string)
@@ -275,8 +296,8 @@ impl Sema<'_> {
 
     fn names_in_scope(&self, env: &Env) -> Vec<String> {
         let mut names: Vec<String> = env.locals.iter().map(|l| l.name.clone()).collect();
-        for data in self.datasets().filter(|_| env.columns) {
-            names.extend(data.columns.iter().map(|c| c.name.clone()));
+        if env.columns {
+            names.extend(self.datasets().flat_map(|data| &data.columns).map(|column| column.name.clone()));
         }
         for module in [env.module, PRELUDE] {
             if let Some(module) = self.modules.get(module) {
@@ -291,7 +312,7 @@ impl Sema<'_> {
 
     /// The current context, as messages name it.
     pub(crate) fn context_name(&self) -> &'static str {
-        if !self.stack.is_empty() {
+        if !self.inline_stack.is_empty() {
             return "this function";
         }
         if self.train_block.is_some() {

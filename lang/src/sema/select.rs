@@ -17,10 +17,16 @@ struct Choice {
     /// The index of `pick`, or the sort key of `top`.
     by: ExprRef,
     at: Span,
-    /// The axis of the entries that `top` keeps.
+    /// The new axis of the entries that `top` keeps; `None` for `pick`.
     into: Option<AxisId>,
     /// A key that is equal for equal selections.
     key: String,
+}
+
+impl Choice {
+    fn is_pick(&self) -> bool {
+        self.into.is_none()
+    }
 }
 
 impl Sema<'_> {
@@ -66,6 +72,7 @@ impl Sema<'_> {
             }
             Val::Rollout(rollout) => {
                 let tokens = self.graph.rollout(rollout).tokens;
+                // A rollout is not an expression, so its token positions stand in for it: they have the same axes.
                 let index = self.index(tokens, at);
                 let choice = self.choice(builtin, callee, &matched, (index, at), env)?;
                 self.select_rollout(rollout, choice, callee, span, name).map(Val::Rollout)
@@ -108,7 +115,8 @@ impl Sema<'_> {
             self.check_number(name, by, at)?;
             let by = self.match_step_layout(by, operand.0);
             let has_tokens = [operand.0, by].iter().any(|x| self.ty(*x).axes.iter().any(|a| self.is_ragged(*a)));
-            // Inside `train`, another row may be in another minibatch.
+            // The index may usually vary along the axis. That is refused if tokens are involved, and along the rows
+            // inside `train`, where the picked row may be in another minibatch.
             if has_tokens || (self.is_rows(axis) && self.train_block.is_some()) {
                 self.check_index_axes(by, at, axis, name)?;
             }
@@ -229,7 +237,7 @@ impl Sema<'_> {
         // A sort key with a row axis selects separately in each row.
         let mut operands = [(x, at), (choice.by, choice.at)];
         let joined = self.join_axes(&mut operands, span)?;
-        let x = operands[0].0;
+        let [(x, _), (by, _)] = operands;
 
         let operand_axes = self.ty(x).axes.clone();
         let mut axes = self.chosen_axes(&operand_axes, &choice);
@@ -238,7 +246,8 @@ impl Sema<'_> {
                 axes.push(axis);
             }
         }
-        if choice.into.is_none() && self.ty(operands[1].0).axes.contains(&choice.axis) {
+        // An index that itself varies along the axis picks one entry per position, like a gather, so the axis remains.
+        if choice.is_pick() && self.ty(by).axes.contains(&choice.axis) {
             axes.push(choice.axis);
         }
 
@@ -247,7 +256,7 @@ impl Sema<'_> {
             Some(into) => Op::Top { axis: choice.axis, into },
             None => Op::Pick(choice.axis),
         };
-        Some(self.emit(op, vec![operands[0].0, operands[1].0], ty, span))
+        Some(self.emit(op, vec![x, by], ty, span))
     }
 
     /// Applies a `pick` or a `top` to a rollout.
@@ -259,7 +268,7 @@ impl Sema<'_> {
         span: Span,
         name: Option<&Name>,
     ) -> Option<RolloutId> {
-        let scope = self.in_body(span, &callee.text)?;
+        let scope = self.require_body(span, &callee.text)?;
         if self.train_block.is_some() {
             return self.fail(
                 Diagnostic::error(
@@ -284,9 +293,9 @@ impl Sema<'_> {
             ));
         }
 
-        let is_one_row = choice.axis == source.rows && choice.into.is_none() && self.ty(choice.by).axes.is_empty();
+        let is_one_row = choice.axis == source.rows && choice.is_pick() && self.ty(choice.by).axes.is_empty();
         let choice = if is_one_row { self.pick_as_top(choice, callee)? } else { choice };
-        if choice.axis == source.rows && (choice.into.is_none() || self.ty(choice.by).axes != [source.rows]) {
+        if choice.axis == source.rows && (choice.is_pick() || self.ty(choice.by).axes != [source.rows]) {
             let error = Diagnostic::error(
                 Code::WrongKindOfAxis,
                 span,
@@ -321,7 +330,8 @@ impl Sema<'_> {
         Some(self.derived_rollout(from, by, rollout, scope, span))
     }
 
-    /// A `pick` along the rows as a `top` of one, since a rollout keeps its row axis.
+    /// Rewrites `pick(roll, B, i)` as `top(roll, B, by: if index(B) == i then 1 else 0, k: 1)`. A `pick` would remove
+    /// the row axis, which every rollout must have.
     fn pick_as_top(&mut self, Choice { axis, by, at, key, .. }: Choice, callee: &Name) -> Option<Choice> {
         let [one, zero] = [1.0, 0.0].map(|n| (self.number(n, true, at), at));
         let position = self.index(axis, at);
@@ -332,7 +342,8 @@ impl Sema<'_> {
         Some(self.top_choice(axis, (by, at), 1, key))
     }
 
-    /// `prompt:` of a forward pass: the tokens of `from` with other prompts, over the same axes.
+    /// Lowers the `prompt:` of a forward pass to a rollout that has the responses of `from` after other prompts. Passes
+    /// with the same model and prompt share that rollout.
     pub(crate) fn with_prompt(
         &mut self,
         from: RolloutId,

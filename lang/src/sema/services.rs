@@ -32,7 +32,7 @@ impl Sema<'_> {
             ExprKind::Bad => return None,
             _ => return self.bad_option(expr, "engine", "`vllm(server)` or `sglang(server)`"),
         };
-        let (callee, args) = self.source_call(expr)?;
+        let (callee, args) = self.call_parts(expr)?;
         let slots = [
             required("url"),
             label("timeout"),
@@ -67,8 +67,14 @@ impl Sema<'_> {
         Some(Engine {
             kind,
             url,
-            timeout: timeout_arg.map_or(Some(600.0), |expr| self.real(expr, env, "timeout", (1e-3, 1e9)))?,
-            workers: workers_arg.map_or(Some(256), |expr| self.integer(expr, env, "workers", (1, MAX_WORKERS)))?,
+            timeout: match timeout_arg {
+                Some(expr) => self.real(expr, env, "timeout", (1e-3, 1e9))?,
+                None => 600.0,
+            },
+            workers: match workers_arg {
+                Some(expr) => self.integer(expr, env, "workers", (1, MAX_WORKERS))?,
+                None => 256,
+            },
             token: match token_arg {
                 Some(expr) => self.variable_names(expr, env, "token")?.pop(),
                 None => None,
@@ -259,7 +265,7 @@ impl Sema<'_> {
         self.fail(error.help(help))
     }
 
-    /// `["X-Api-Key: $JUDGE_KEY"]`. No message repeats a value.
+    /// Lowers `headers: ["X-Api-Key: $JUDGE_KEY"]`. Error messages never quote a value, since it may be a secret.
     fn headers(&mut self, expr: &Expr) -> Option<Vec<(String, String)>> {
         let help = "as in `headers: [\"X-Api-Key: $JUDGE_KEY\"]`, where `$JUDGE_KEY` is an environment variable";
         let mut headers = vec![];

@@ -1,7 +1,8 @@
 //! Params that a program shares with `std.settings` and with its task.
 //!
-//! All declarations of one name are one param. It is evaluated at its first use, so a default may read a param of another
-//! text, and a run has only the settings that its algorithm reads.
+//! Such a param is called a *setting*. If several of these files declare the same name, the declarations are merged into
+//! one param. A setting is evaluated at its first use. So its default may read a param of another file, and a run records
+//! only the settings that it needs.
 
 use crate::ast::{self, Item, ItemKind};
 use crate::diag::{Code, Diagnostic};
@@ -17,11 +18,12 @@ pub(crate) struct Settings {
     /// `std.settings`, if any text imports it.
     pub module: Option<usize>,
     /// The params whose defaults are being evaluated, outermost first.
-    open: Vec<String>,
+    evaluating: Vec<String>,
 }
 
 impl Sema<'_> {
-    /// Loads `std.settings`, `std.task` or a shipped task. A stored run has its own copies of these.
+    /// Loads `std.settings`, `std.task` or a shipped task, and returns the module's index. `self.load` is asked first,
+    /// since a stored run keeps the copies that it started with.
     pub(crate) fn load_declarations(&mut self, path: &str) -> Option<usize> {
         if let Some(known) = self.modules.iter().position(|module| module.name == path) {
             return Some(known);
@@ -33,6 +35,8 @@ impl Sema<'_> {
         if path == "std.settings" {
             self.settings.module = Some(module);
             self.define_settings(module);
+            // The compiler implements `with_kl`, so no text declares it. It borrows the span of `plus_kl`, which it
+            // calls.
             let (_, span) = self.item_at("plus_kl", module)?;
             self.modules[module].names.insert("with_kl".into(), (Def::WithKl, span));
         }
@@ -71,21 +75,25 @@ impl Sema<'_> {
         }
 
         let (declared, doc) = self.merged_declaration(name)?;
-        if self.settings.open.iter().any(|pending| pending == name) {
-            let message =
-                format!("the default of `{name}` depends on itself: `{}` → `{name}`", self.settings.open.join("` → `"));
+        if self.settings.evaluating.iter().any(|pending| pending == name) {
+            let message = format!(
+                "the default of `{name}` depends on itself: `{}` → `{name}`",
+                self.settings.evaluating.join("` → `")
+            );
             return self
                 .fail(Diagnostic::error(Code::Cycle, declared.name.span, message).help("make one of them a constant"));
         }
 
-        // A default is not part of the function that happens to read it first.
-        let callers = (std::mem::take(&mut self.stack), std::mem::take(&mut self.sites));
-        self.settings.open.push(name.into());
+        // Hide the calls that are being inlined, so that an error in the default is not blamed on the function that
+        // happens to read the setting first.
+        let callers = (std::mem::take(&mut self.inline_stack), std::mem::take(&mut self.call_sites));
+        self.settings.evaluating.push(name.into());
         let index = self.add_param(&declared, doc);
-        self.settings.open.pop();
-        (self.stack, self.sites) = callers;
+        self.settings.evaluating.pop();
+        (self.inline_stack, self.call_sites) = callers;
 
-        // `epochs=` sets the length, whatever the default number of steps.
+        // If the command line gives `epochs=` and no `steps=`, then `steps` becomes 0, which lets the epochs set the
+        // length.
         if name == "steps"
             && self.override_value("steps").is_none()
             && self.override_value("epochs").is_some()
@@ -98,7 +106,7 @@ impl Sema<'_> {
 
     /// Reads a setting that the compiler applies by itself.
     pub(super) fn setting_value(&mut self, name: &str) -> Option<Const> {
-        let index = self.shared_param(name).filter(|index| !self.unset.contains(index))?;
+        let index = self.shared_param(name).filter(|index| !self.unset_params.contains(index))?;
         self.used.insert(UsedItem::Param(index));
         Some(self.graph.params[index].value.clone())
     }
@@ -142,6 +150,7 @@ impl Sema<'_> {
                 "the ratio is 1 in the first update on a rollout; `passes=2` makes a second one"
             }
             "score" if self.task.is_some() && !self.has_scored() => "neither the algorithm nor an evaluation reads it",
+            // The params above can be read and still have no effect. The arms below explain why a param was never read.
             _ if self.used.contains(&UsedItem::Param(index)) => return None,
             "bits" => "only the base of an adapter is quantized; add `lora=16`",
             "system" | "thinking" => "it needs a prompt that goes through the chat template",
@@ -178,7 +187,8 @@ impl Sema<'_> {
         let program = self.declaration(PROGRAM, name);
         let library = self.declaration(self.settings.module?, name);
         let task = self.task.as_ref().and_then(|task| self.declaration(task.module, name));
-        let chosen = task.filter(|_| self.task.as_ref().is_some_and(|task| task.is_chosen));
+        let is_task_chosen = self.task.as_ref().is_some_and(|task| task.is_chosen);
+        let chosen = if is_task_chosen { task } else { None };
 
         // A param that the task declares `secret` stays secret, whatever its type in the other files.
         let task_secret = task.filter(|(param, _)| matches!(&param.ty.kind, ast::TypeKind::Name(ty) if ty == "secret"));

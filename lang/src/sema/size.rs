@@ -24,7 +24,7 @@ pub(crate) struct Size {
 }
 
 impl Sema<'_> {
-    /// Records the newest expression.
+    /// Records the length of the chain that ends in the new expression `e`, and checks it against [`MAX_CHAIN`].
     pub(super) fn count_expr(&mut self, e: ExprRef) {
         let expr = self.graph.expr(e);
         let chain = expr.args.iter().map(|arg| self.size.chains[arg.0 as usize] + 1).max().unwrap_or(0);
@@ -36,7 +36,8 @@ impl Sema<'_> {
         }
     }
 
-    /// Records the newest node, which computes `definition` and is read as `value`.
+    /// Checks the number of nodes after a new binding. `value` is the expression that reads the binding; it continues
+    /// the chain of the bound expression `definition`.
     pub(super) fn count_binding(&mut self, value: ExprRef, definition: ExprRef, span: Span) {
         self.size.chains[value.0 as usize] = self.size.chains[definition.0 as usize];
 
@@ -66,7 +67,7 @@ impl Sema<'_> {
         self.visits > MAX_VISITS
     }
 
-    /// Reports E015 once, and ends the lowering of expressions.
+    /// Reports E015 once. It also uses up the budget of visited tree nodes, so that no further expression is lowered.
     fn too_large(&mut self, span: Span, message: String, help: &str) {
         if !self.is_too_large() {
             self.report(Diagnostic::error(Code::TooLarge, span, message).help(help));

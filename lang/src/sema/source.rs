@@ -20,7 +20,7 @@ const MAX_RANGE_ROWS: usize = 10_000_000;
 impl Sema<'_> {
     /// Lowers `jsonl("data/sums.jsonl") { question: text }`.
     pub(crate) fn data(&mut self, item: &ast::Data) -> Option<Data> {
-        let (callee, args) = self.source_call(&item.source)?;
+        let (callee, args) = self.call_parts(&item.source)?;
         let Some(format) = DataFormat::named(&callee.text) else {
             let names: Vec<&str> = DataFormat::all().map(DataFormat::name).collect();
             return self.unknown_source("data", callee, &names);
@@ -34,6 +34,7 @@ impl Sema<'_> {
             _ => &[required("path"), label("trl")],
         };
         let mut matched = self.arguments(callee, args, slots)?;
+        // `trl:` is the last slot of every format.
         let trl = match matched.pop()? {
             Some(expr) => {
                 Some(self.keyword(expr, "trl", [("chat", TextPrompts::Chat), ("plain", TextPrompts::Plain)])?)
@@ -128,7 +129,7 @@ impl Sema<'_> {
     }
 
     /// The callee and the arguments of an expression that must be a call without an axis bracket.
-    pub(crate) fn source_call<'e>(&mut self, expr: &'e Expr) -> Option<(&'e Name, &'e [Arg])> {
+    pub(crate) fn call_parts<'e>(&mut self, expr: &'e Expr) -> Option<(&'e Name, &'e [Arg])> {
         match &expr.kind {
             ExprKind::Call { callee, args, axes } => {
                 if let Some(binder) = axes.first() {
@@ -190,7 +191,8 @@ impl Sema<'_> {
         )
     }
 
-    /// Lowers `reward f(a: text) -> float = python("file.py:fn", timeout: 10, otherwise: 0)`.
+    /// Lowers `reward f(a: text) -> float = python("file.py:fn", timeout: 10, otherwise: 0)`. An `env` item is lowered
+    /// here too; it is a reward item without a result type.
     pub(crate) fn reward(&mut self, item: &ast::Reward) -> Option<Reward> {
         let mut params = vec![];
         for param in &item.params {
@@ -207,18 +209,21 @@ impl Sema<'_> {
             }
             params.push((param.name.text.clone(), self.element(&param.ty)?));
         }
-        let is_env = item.result.is_none();
+        let is_environment = item.result.is_none();
         let result = item.result.as_ref().map_or(Some(Elem::Float), |ty| self.reward_type(ty))?;
 
-        let (callee, args) = self.source_call(&item.source)?;
+        let (callee, args) = self.call_parts(&item.source)?;
+        // The name of the source's first parameter, which says where the code is.
         let source_slot = match callee.text.as_str() {
             "python" => "path",
-            "agent" if is_env && args.iter().any(|arg| arg.label.as_ref().is_some_and(|l| l.text == "command")) => {
+            "agent"
+                if is_environment && args.iter().any(|arg| arg.label.as_ref().is_some_and(|l| l.text == "command")) =>
+            {
                 "command"
             }
-            "agent" if is_env => "path",
-            "openenv" if is_env => "url",
-            _ if is_env => {
+            "agent" if is_environment => "path",
+            "openenv" if is_environment => "url",
+            _ if is_environment => {
                 return self.unknown_source("environment", callee, &["python", "openenv", "agent"]);
             }
             "http" => "url",
@@ -228,20 +233,19 @@ impl Sema<'_> {
         };
 
         let secrets_slot = if source_slot == "url" { "token" } else { "env" };
+        let is_agent = callee.text == "agent";
         let mut slots =
             vec![required(source_slot), label("timeout"), label("otherwise"), label("workers"), label(secrets_slot)];
-        slots.extend(is_env.then(|| label("turns")));
-        slots.extend((callee.text == "http").then(|| label("headers")));
-        let is_python = callee.text == "python";
-        let is_agent = callee.text == "agent";
-        slots.extend((is_python || is_agent).then(|| label("args")));
-        slots.extend(is_env.then(|| label(if is_agent { "tokens" } else { "show" })));
-        slots.extend((is_env && is_python).then(|| label("tools")));
-        slots.push(label("thoughts"));
-        slots.extend(is_agent.then(|| label("roles")));
-        slots.extend((is_agent && source_slot == "path").then(|| label("preload")));
-        slots.extend((is_python && !is_env).then(|| label("columns")));
-        slots.extend((is_env && is_python).then(|| label("reward")));
+        let further_options: &[&str] = match callee.text.as_str() {
+            "python" if is_environment => &["turns", "args", "show", "tools", "thoughts", "reward"],
+            "python" => &["args", "thoughts", "columns"],
+            "agent" if source_slot == "path" => &["turns", "args", "tokens", "thoughts", "roles", "preload"],
+            "agent" => &["turns", "args", "tokens", "thoughts", "roles"],
+            "openenv" => &["turns", "show", "thoughts"],
+            "http" => &["headers", "thoughts"],
+            _ => &["thoughts"],
+        };
+        slots.extend(further_options.iter().copied().map(label));
         let matched = self.arguments(callee, args, &slots)?;
         let option = |name: &str| matched[slots.iter().position(|slot| slot.name == name)?];
 
@@ -288,7 +292,7 @@ impl Sema<'_> {
             reward.options.tools = Some(self.texts_of(expr, &mut env, "tools")?);
         }
 
-        if is_env {
+        if is_environment {
             let Some(expr) = option("turns") else {
                 let error = Diagnostic::error(
                     Code::WrongArguments,

@@ -1,4 +1,7 @@
 //! `where:` of calls, and `prefix:` and `keep:` of `generate`.
+//!
+//! `where:` restricts a call to the responses for which a condition holds. `prefix:` gives the beginning of each
+//! response, and `keep:` says how many tokens of that prefix are used. Together they are the [`Start`] of a `generate`.
 
 use crate::ast::Expr;
 use crate::diag::{Code, Diagnostic};
@@ -86,6 +89,7 @@ impl Sema<'_> {
             *target = joined;
         }
 
+        // The call may use a subset of the prefix's rows, which are its first axis, but needs its other axes whole.
         if let Some(missing) = prefix_axes.iter().skip(1).find(|axis| !axes.contains(axis)) {
             let message =
                 format!("the prefix has all of `{}`, and the call only a selection", self.axis_name(*missing));
@@ -116,6 +120,8 @@ impl Sema<'_> {
         }
     }
 
+    /// The prefix for `prefix: roll`. If `roll` is an `answer` with one plain text per response and no `end:`, the
+    /// prefix refers to that text and its token limit directly.
     fn rollout_prefix(&self, rollout: RolloutId) -> Prefix {
         let declared = self.graph.rollout(rollout);
         match (&self.nodes[self.origins[rollout.0 as usize].node].kind, self.graph.most(declared.tokens)) {
@@ -130,7 +136,7 @@ impl Sema<'_> {
 
     /// Checks that the argument `label` has no token axis. A per-step value is converted to one row per step.
     pub(super) fn per_response(&mut self, x: ExprRef, label: &str, at: Span) -> Option<ExprRef> {
-        let x = self.by_step(x);
+        let x = self.with_row_per_step(x);
         let Some(tokens) = self.ty(x).axes.iter().copied().find(|axis| self.is_ragged(*axis)) else {
             return Some(x);
         };

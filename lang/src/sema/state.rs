@@ -1,4 +1,7 @@
 //! `state` and `next`: values that are carried from one iteration to the next.
+//!
+//! A state is one number, or one per row of a dataset (`float[sums]`), or one per *key*, which is a distinct value of a
+//! column (`float[level]`). `next` also updates frozen models by EMA, and appends to pools.
 
 use crate::ast::{self, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -84,9 +87,10 @@ impl Sema<'_> {
             Some((data, Some(key)))
         });
 
-        let (data, key) = match keyed.filter(|_| self.item(&name.text, PROGRAM).is_none()) {
-            Some(keyed) => keyed,
-            None => (self.dataset(name)?, None),
+        let names_item = self.item(&name.text, PROGRAM).is_some();
+        let (data, key) = match keyed {
+            Some(keyed) if !names_item => keyed,
+            _ => (self.dataset(name)?, None),
         };
         self.check_not_pool(data, name.span, "have states", "give the pool another column")?;
         Some((data, key))
@@ -198,6 +202,8 @@ impl Sema<'_> {
             );
         }
 
+        // Compare the state's axes with the value's. A per-row state takes a value over its rows or a subset of them,
+        // or a scalar that needs no computing, such as a constant. Any other state takes a scalar.
         match (&self.state_type(id, name.span)?.axes[..], &self.ty(x).axes[..]) {
             ([rows], [axis]) if self.graph.origin(*axis) == *rows => {}
             ([_], []) if !self.is_computed(x) => {}

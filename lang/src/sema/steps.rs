@@ -1,8 +1,13 @@
 //! `split`: the steps of a response as an axis.
 //!
-//! A value has at most one ragged axis, and a rollout sampled from a step has its own. So steps have two layouts with
-//! the same elements in the same order: ragged, `[B, G, S]`, and one row per step, `[B·G·S]`. A value is ragged unless
-//! it has a further axis or is passed to a call.
+//! Here a *step* is a part of a response, such as a line of reasoning or a turn of an episode, not the program's `step`.
+//!
+//! Responses differ in their number of steps, so the step axis `S` is ragged. But a value can have only one ragged axis,
+//! and the tokens of each step would be a second. So values per step have two layouts, with the same elements in the
+//! same order:
+//!
+//! * the *ragged* layout `[B, G, S]`, which is the default;
+//! * *one row per step*, `[B·G·S]`, for a value that has a further axis or is passed to a call.
 
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -27,7 +32,7 @@ impl Sema<'_> {
     ) -> Option<Val> {
         let [rollout_arg, separator_arg, at_arg] =
             self.fixed_arguments(callee, args, &[required("rollout"), optional("separator"), label("at")])?;
-        let scope = self.in_body(span, "split")?;
+        let scope = self.require_body(span, "split")?;
         let Val::Rollout(from) = self.val(rollout_arg?, env)? else {
             let message = format!("`split` takes a rollout, and {} is not one", self.quote(rollout_arg?.span));
             return self.fail(Diagnostic::error(Code::WrongType, rollout_arg?.span, message).help(EXAMPLE));
@@ -43,6 +48,7 @@ impl Sema<'_> {
             return self.fail(error.help("split the rollout that they came from"));
         }
 
+        // Episodes are split into their turns, and take no separator. Other rollouts need either a separator or `at:`.
         let separator = match (self.has_environment(from), separator_arg, at_arg) {
             (true, None, None) => None,
             (true, ..) => {
@@ -83,7 +89,9 @@ impl Sema<'_> {
             return self.fail(error.help(format!("write `{}: ..{turns}`", axis_name.text)));
         }
 
-        self.check_name_free(axis_name, env).then_some(())?;
+        if !self.check_name_free(axis_name, env) {
+            return None;
+        }
         let source_tokens = self.graph.axis(source.tokens).clone();
         let axis = self.new_axis(&axis_name.text, AxisSize::Ragged(max_steps), source_tokens.parents.clone(), *at);
         self.record_val(axis_name.span, Some(axis_name.span), &Val::Axis(axis));
@@ -124,7 +132,7 @@ impl Sema<'_> {
     }
 
     /// Converts a value with one row per step and no other axis to the ragged layout.
-    pub(crate) fn by_response(&mut self, x: ExprRef) -> ExprRef {
+    pub(crate) fn with_ragged_steps(&mut self, x: ExprRef) -> ExprRef {
         let [rows] = self.ty(x).axes[..] else {
             return x;
         };
@@ -135,7 +143,7 @@ impl Sema<'_> {
     }
 
     /// Converts a value with a step axis to one row per step.
-    pub(crate) fn by_step(&mut self, x: ExprRef) -> ExprRef {
+    pub(crate) fn with_row_per_step(&mut self, x: ExprRef) -> ExprRef {
         self.steps_of(x).map_or(x, |steps| self.regroup_along(x, self.graph.rollout(steps).rows))
     }
 
@@ -144,7 +152,9 @@ impl Sema<'_> {
         self.ty(other).axes.first().copied().map_or(x, |rows| self.regroup_along(x, rows))
     }
 
-    /// Brings operands to their finest common layout: one row per step, or the tokens of the steps.
+    /// Gives the operands of an element-wise operation a common layout, by adapting each operand to every other one. If
+    /// the other has one row per step, the operand is converted to that layout. If the other has a value per token, a
+    /// value per step is repeated on the tokens of its step.
     pub(crate) fn align_steps(&mut self, operands: &mut [(ExprRef, Span)]) {
         for i in 0..operands.len() {
             let other = operands[i].0;
@@ -163,13 +173,16 @@ impl Sema<'_> {
     pub(crate) fn at_last_of_step(&mut self, x: (ExprRef, Span), tokens: AxisId, span: Span) -> Option<ExprRef> {
         let step = self.step_of_tokens(x.0, tokens, span)?;
         let ty = self.ty(step).clone();
+        // A token is the last of its step if the next token has another step index. Past the response's end, that index
+        // is -1.
         let [past_end, zero] = [-1.0, 0.0].map(|n| self.number(n, true, span));
         let next_step = self.emit(Op::Shift { axis: *ty.axes.last()?, by: -1 }, vec![step, past_end], ty, span);
         let is_last_token = self.elementwise(Binary::Ne, (step, span), (next_step, span), Elem::Bool, span)?;
         self.select((is_last_token, span), x, (zero, span), span)
     }
 
-    /// The step of each token, at the rows of `x`, if `x` has an element per step of these tokens.
+    /// The index of the step that each token belongs to, narrowed to the rows of `x`. Returns `None` unless `x` has one
+    /// value per step, and those steps were split from the token axis `tokens`.
     fn step_of_tokens(&mut self, x: ExprRef, tokens: AxisId, span: Span) -> Option<ExprRef> {
         let steps = self.steps_of(x).filter(|steps| self.same_axis(self.graph.rollout(*steps).tokens, tokens))?;
         let step = self.member(steps, "step", span)?;
@@ -180,14 +193,15 @@ impl Sema<'_> {
         (step_parents == x_parents).then_some(step)
     }
 
-    /// The `split` whose ragged axis a value has.
+    /// The rollout made by the `split` whose step axis is the last axis of `x`, if there is one.
     fn steps_of(&self, x: ExprRef) -> Option<RolloutId> {
         let last = self.graph.origin(*self.ty(x).axes.last()?);
         let index = self.graph.rollouts.iter().position(|r| self.graph.steps(r.rows) == Some(last));
         Some(RolloutId(index? as u32))
     }
 
-    /// Regroups `x` along `rows`, if that axis has one row per step and `x` broadcasts to those steps.
+    /// Converts `x` to one row per step, along `rows`. It is not converted if `rows` is an ordinary axis, if `x` is a
+    /// scalar, or if `x` has an axis that the steps lack.
     fn regroup_along(&mut self, x: ExprRef, rows: AxisId) -> ExprRef {
         let Some(steps) = self.graph.steps(rows) else {
             return x;

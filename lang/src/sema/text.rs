@@ -24,9 +24,11 @@ impl Sema<'_> {
         let mut slots = vec![required("x")];
         slots.extend(second_slot.map(required));
         let may_be_none = matches!(op, TextOp::Number | TextOp::LastNumber | TextOp::Extract);
-        slots.extend(may_be_none.then(|| label("otherwise")));
+        if may_be_none {
+            slots.push(label("otherwise"));
+        }
         let mut matched = self.arguments(callee, args, &slots)?;
-        let otherwise = matched.pop_if(|_| may_be_none).flatten();
+        let otherwise = if may_be_none { matched.pop().flatten() } else { None };
 
         let mut operands = vec![];
         for argument in &matched {
@@ -71,7 +73,7 @@ impl Sema<'_> {
         if super::describe(self.elem(fallback.0)) != expected {
             return self.wrong_type("`otherwise`", expected, fallback.0, fallback.1);
         }
-        // Only none is unequal to itself.
+        // A failed parse or match gives none, which like NaN is the only value that is unequal to itself.
         let is_present = self.elementwise(Binary::Eq, x, x, Elem::Bool, span)?;
         self.select((is_present, span), x, fallback, span)
     }
@@ -208,11 +210,11 @@ impl Sema<'_> {
         if self.elem(x) != Elem::Chat {
             return self.wrong_type("`opening`", "a chat", x, at);
         }
-        Some(self.on_chat(TextOp::Opening, vec![x], span))
+        Some(self.chat_operation(TextOp::Opening, vec![x], span))
     }
 
     /// An operation that makes a conversation over the axes of its first operand.
-    pub(crate) fn on_chat(&mut self, op: TextOp, args: Vec<ExprRef>, span: Span) -> ExprRef {
+    pub(crate) fn chat_operation(&mut self, op: TextOp, args: Vec<ExprRef>, span: Span) -> ExprRef {
         let ty = Type { elem: Elem::Chat, axes: self.ty(args[0]).axes.clone() };
         self.emit(Op::OnText(op), args, ty, span)
     }

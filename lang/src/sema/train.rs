@@ -72,6 +72,7 @@ impl Sema<'_> {
             None => true,
         };
 
+        // Lower the body in a nested scope, whose bindings are dropped afterwards.
         self.train_block = Some(TrainBlock { model, block: span, forwards: vec![] });
         let first_local = env.locals.len();
         let outer_later = std::mem::replace(&mut env.later, bound_names(body));
@@ -99,7 +100,7 @@ impl Sema<'_> {
             }
         };
 
-        let over = over.or_else(|| minibatch.and(self.minibatch_axis(&forwards)));
+        let over = if over.is_none() && minibatch.is_some() { self.minibatch_axis(&forwards) } else { over };
         if let Some((size, expr)) = minibatch.zip(minibatch_arg) {
             self.check_minibatch_size(size, over.unwrap_or(self.batches().first()?.rows), expr)?;
         }
@@ -159,6 +160,7 @@ impl Sema<'_> {
                 }
                 self.fail(error)
             }
+            // After an error, the optimizer may be missing only because its declaration was wrong.
             (_, None) if !self.failed() => self.fail(
                 Diagnostic::error(Code::NoOptimizer, name.span, format!("`{}` has no optimizer", name.text))
                     .label(declared, "declared here")
@@ -168,8 +170,11 @@ impl Sema<'_> {
         }
     }
 
-    /// The rows that `minibatch:` counts without `over`: the rows that `top` selected for all forward passes, else
-    /// those of the first dataset that a pass reads. `None` for the rows of the step's first dataset.
+    /// The row axis that `minibatch:` divides if the block has no `over`.
+    ///
+    /// If all forward passes have the same row axis of fixed size, such as one that `top` selected, it is that axis.
+    /// Otherwise it is the row axis of the earliest dataset that a pass reads. Returns `None` for the default, which is
+    /// the row axis of the step's first dataset.
     fn minibatch_axis(&self, forwards: &[Forward]) -> Option<AxisId> {
         let rows: Vec<AxisId> = forwards.iter().map(|f| self.graph.rollout(f.rollout).rows).collect();
         let first = *rows.first()?;
@@ -187,8 +192,9 @@ impl Sema<'_> {
         let (AxisSize::Fixed(batch) | AxisSize::Subset(Some(batch))) = self.graph.axis(rows).size else {
             return Some(());
         };
-        let unselected_size = self.fixed_size(rows).and(self.fixed_size(self.graph.origin(rows)));
-        if batch.is_multiple_of(minibatch) || unselected_size.is_some_and(|size| size.is_multiple_of(minibatch)) {
+        let size_before_top =
+            if self.fixed_size(rows).is_some() { self.fixed_size(self.graph.origin(rows)) } else { None };
+        if batch.is_multiple_of(minibatch) || size_before_top.is_some_and(|size| size.is_multiple_of(minibatch)) {
             return Some(());
         }
 

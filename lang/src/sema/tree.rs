@@ -14,7 +14,8 @@ pub(crate) fn bound_names(body: &[Stmt]) -> Vec<(String, Span)> {
         .collect()
 }
 
-/// Binds the axes of a failed call as poisoned names.
+/// Binds the axis names in the bracket of a failed call to `Val::Poison`, so that their uses cause no further errors.
+/// Always returns `None`, the result of that call.
 pub(super) fn poison_axes(axes: &[AxisBinder], env: &mut Env) -> Option<Val> {
     // Without a bracket, the intended axes are unknown.
     env.has_unparsed_axes |= axes.is_empty();

@@ -92,7 +92,9 @@ impl Sema<'_> {
         {
             return format!("TRL's `{name}` is set by `{ours}=` here{}", difference_from_trl(name));
         }
-        if let Some(task) = self.task.as_ref().filter(|_| ["prompts", "score"].contains(&name)) {
+        if let Some(task) = &self.task
+            && ["prompts", "score"].contains(&name)
+        {
             let columns = Vec::from_iter(task.rows.columns.iter().map(|column| column.name.text.as_str()));
             return format!("it learns from `{}=`, whose rows have {}", task.rows.name.text, columns.join(", "));
         }

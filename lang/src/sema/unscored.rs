@@ -1,7 +1,12 @@
 //! Masks for the responses that a task's `score` leaves unscored, so that no algorithm has to mention them.
 //!
-//! Such a score is none, which propagates through element-wise operations. Reductions leave those elements out, and an
-//! operation that combines one with a gradient gives 0. The pass runs after the lints, which judge formulas as written.
+//! The score of such a response is *none*, which propagates through element-wise operations like NaN. This pass copies
+//! all expressions, operands first, and changes two kinds of them:
+//!
+//! * a reduction gets a mask, so that a baseline such as `mean(r, G)` leaves out the unscored responses;
+//! * an operation with a gradient, such as `ratio * adv`, gives 0 for them.
+//!
+//! The pass runs after the lints, so that those see the formulas as they are written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +26,7 @@ pub(crate) fn add_masks(graph: &mut Graph) {
     let mut masked = MaskedExprs { trained, ..MaskedExprs::default() };
     masked.extend_to(graph, training_expr_count);
 
+    // Point the nodes at the new expressions. A node that cannot handle none gets 0 in its place.
     for id in Vec::from_iter(graph.dag.order()) {
         let mut kind = graph.dag.node(id).kind.clone();
         let accepts_none =
@@ -28,7 +34,7 @@ pub(crate) fn add_masks(graph: &mut Graph) {
         let mut ids = masked.ids.clone();
         if !accepts_none {
             for operand in kind.exprs() {
-                ids[operand.0 as usize] = masked.or_zero(masked.id(operand));
+                ids[operand.0 as usize] = masked.or_zero(masked.new_id(operand));
             }
         }
         renumber(&mut kind, &|e| *e = ids[e.0 as usize], &|_| {});
@@ -36,19 +42,19 @@ pub(crate) fn add_masks(graph: &mut Graph) {
     }
 
     for metric in graph.metrics.iter_mut().chain(graph.evals.iter_mut().flat_map(|eval| &mut eval.metrics)) {
-        metric.expr = masked.id(metric.expr);
+        metric.expr = masked.new_id(metric.expr);
     }
     for optim in graph.models.iter_mut().filter_map(|model| model.optim.as_mut()) {
-        optim.lr = masked.id(optim.lr);
+        optim.lr = masked.new_id(optim.lr);
     }
     for assertion in &mut graph.assertions {
-        assertion.condition = masked.id(assertion.condition);
+        assertion.condition = masked.new_id(assertion.condition);
     }
 
-    let training_expr_count = masked.exprs.len();
+    let masked_training_expr_count = masked.exprs.len();
     masked.extend_to(graph, graph.exprs.len());
-    super::inspection::bound_exprs(graph).for_each(|id| *id = masked.id(*id));
-    graph.inspection.exprs = masked.exprs.split_off(training_expr_count);
+    super::inspection::bound_exprs(graph).for_each(|id| *id = masked.new_id(*id));
+    graph.inspection.exprs = masked.exprs.split_off(masked_training_expr_count);
     graph.exprs = masked.exprs;
 }
 
@@ -61,7 +67,7 @@ pub(crate) fn with_masks(
 ) -> ExprRef {
     let mut masked = MaskedExprs { given_scores: scores, trained, ..MaskedExprs::default() };
     masked.extend_to(graph, graph.exprs.len());
-    let root = masked.id(root);
+    let root = masked.new_id(root);
     graph.exprs = masked.exprs;
     root
 }
@@ -88,7 +94,7 @@ impl MaskedExprs {
         let gradients = graph.depends_on(&self.trained, Expr::differentiable_args);
 
         for (expr, has_gradient) in graph.exprs.iter().zip(gradients).take(count).skip(self.ids.len()) {
-            let expr = Expr { args: expr.args.iter().map(|arg| self.id(*arg)).collect(), ..expr.clone() };
+            let expr = Expr { args: expr.args.iter().map(|arg| self.new_id(*arg)).collect(), ..expr.clone() };
             let id = if !self.reads_unscored(graph, &expr) {
                 self.push(expr)
             } else if has_gradient || matches!(expr.op, Op::OnText(_)) {
@@ -100,7 +106,7 @@ impl MaskedExprs {
         }
     }
 
-    fn id(&self, old: ExprRef) -> ExprRef {
+    fn new_id(&self, old: ExprRef) -> ExprRef {
         self.ids[old.0 as usize]
     }
 
@@ -110,7 +116,7 @@ impl MaskedExprs {
             _ if expr.ty.elem == Elem::Bool => false,
             Op::Value(value) => match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
                 Some(NodeKind::Reward { reward, .. }) => graph.rewards[reward.0 as usize].may_leave_unscored(),
-                Some(NodeKind::Map { expr, .. }) => self.unscored.contains(&self.id(*expr)),
+                Some(NodeKind::Map { expr, .. }) => self.unscored.contains(&self.new_id(*expr)),
                 _ => self.given_scores.contains(&value),
             },
             Op::Len(_) | Op::Uniform(_) => false,
@@ -127,7 +133,7 @@ impl MaskedExprs {
                 expr.args.push(self.mask(expr.args[0]));
                 self.push(expr)
             }
-            // All tokens of the response are unscored, not only its last.
+            // `at_last` would put none on the last token only. Make every token of an unscored response none.
             Op::AtLast(_) => {
                 let score = expr.args[0];
                 let placed = self.push(expr);
@@ -141,6 +147,8 @@ impl MaskedExprs {
 
     /// Adds an operation that must not see none. For an unscored response, `ratio * adv` and `value - ret` both become 0.
     fn absorb_none(&mut self, mut expr: Expr) -> ExprRef {
+        // None operands are replaced by 0. That makes a product 0, but `value - 0` is not, so such a result is masked
+        // too.
         let needs_mask = matches!(expr.op, Op::Binary(_) | Op::Clamp) && expr.op != Op::Binary(Binary::Mul);
         let operands = std::mem::take(&mut expr.args);
         expr.args = operands.iter().map(|operand| self.or_zero(*operand)).collect();
@@ -159,6 +167,7 @@ impl MaskedExprs {
         zeroed
     }
 
+    /// `x` where `score` is not none, and 0 elsewhere.
     fn zero_unless_scored(&mut self, score: ExprRef, x: ExprRef) -> ExprRef {
         if !self.unscored.contains(&score) {
             return x;

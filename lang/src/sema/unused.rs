@@ -32,7 +32,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The origin model and the rollout, if `val` is the log-probability of a frozen reference.
+    /// If `val` is `logp(anchor, roll)` with `anchor = frozen(policy)`, returns the names `policy` and `roll`.
     fn reference_logp_source(&self, val: &Val) -> Option<(&str, &str)> {
         let Val::Expr(e) = val else { return None };
         let Op::Value(value) = self.graph.expr(*e).op else {

@@ -1,4 +1,8 @@
 //! Forward passes over rollouts: `logp`, `entropy`, `value` and `score`.
+//!
+//! A *verb* is the name of such a call. Verbs on the same model, rollout and temperature are outputs of one shared
+//! pass. Inside `train`, a pass of the trained model is differentiable and belongs to the block. Any other pass is a
+//! node.
 
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::{Code, Diagnostic};
@@ -12,7 +16,7 @@ use super::{Env, Sema, UsedItem, Val};
 
 impl Sema<'_> {
     /// The current step or evaluation. Reports the use of `verb` outside both.
-    pub(crate) fn in_body(&mut self, span: Span, verb: &str) -> Option<Scope> {
+    pub(crate) fn require_body(&mut self, span: Span, verb: &str) -> Option<Scope> {
         match &self.body {
             Some(body) => Some(body.scope),
             None => self.fail(
@@ -80,8 +84,8 @@ impl Sema<'_> {
             _ => "a language model".to_string(),
         };
 
-        if !self.wrong_head.insert(model) {
-            // Already reported at the model's first use.
+        let is_first_report = self.wrong_head.insert(model);
+        if !is_first_report {
             return None;
         }
         let name = self.graph.model(model).name.clone();
@@ -106,7 +110,8 @@ impl Sema<'_> {
             Per::Token => "value",
             Per::Response => "score",
         };
-        if !self.wrong_head.insert(model) {
+        let is_first_report = self.wrong_head.insert(model);
+        if !is_first_report {
             return None;
         }
 
@@ -184,7 +189,7 @@ impl Sema<'_> {
         let [model_arg, rollout_arg] = *matched.first_chunk()?;
         let temperature_arg = matched.get(2).copied().flatten();
 
-        let scope = self.in_body(span, &callee.text)?;
+        let scope = self.require_body(span, &callee.text)?;
         let model = self.model_argument(model_arg?, &callee.text, env)?;
         self.check_head(model, output, &callee.text, model_arg?.span)?;
         let rollout = match self.val(rollout_arg?, env)? {
@@ -202,7 +207,10 @@ impl Sema<'_> {
                 );
             }
         };
-        let rollout = prompt.map_or(Some(rollout), |expr| self.with_prompt(rollout, model, expr, env))?;
+        let rollout = match prompt {
+            Some(expr) => self.with_prompt(rollout, model, expr, env)?,
+            None => rollout,
+        };
 
         let sampling_temperature = self.origins[rollout.0 as usize].temperature;
         let temperature = match temperature_arg {
@@ -221,7 +229,7 @@ impl Sema<'_> {
             rollout,
             outputs: vec![],
             temperature,
-            truncation: self.origins[rollout.0 as usize].truncation.filter(|_| uses_lm_head),
+            truncation: if uses_lm_head { self.origins[rollout.0 as usize].truncation } else { None },
             span,
         };
 

@@ -48,7 +48,8 @@ impl Sema<'_> {
         let axis = self.vocabulary_axis(axes, env)?;
         let full_distribution =
             self.emit(Op::Vocabulary(axis), vec![hidden_states], self.ty(hidden_states).clone(), span);
-        if self.graph.most(axis).is_none() {
+        let is_top_k = self.graph.most(axis).is_some();
+        if !is_top_k {
             return Some(Val::Expr(full_distribution));
         }
 
@@ -126,6 +127,8 @@ impl Sema<'_> {
         narrowed
     }
 
+    /// Resolves the bracket of `logp`. A new name introduces an axis: `[V]` over all tokens, `[V: 64]` over the 64
+    /// likeliest. A name that is a vocabulary axis already refers to that axis.
     fn vocabulary_axis(&mut self, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
         let AxisBinder { name, size, span } = binders.first()?;
         let existing = env.find(&name.text).map(|local| local.val.clone());
@@ -146,7 +149,9 @@ impl Sema<'_> {
             }
         };
 
-        self.check_name_free(name, env).then_some(())?;
+        if !self.check_name_free(name, env) {
+            return None;
+        }
         let axis = self.new_axis(&name.text, AxisSize::Vocabulary(top_k), vec![], *span);
         self.record_val(name.span, Some(name.span), &Val::Axis(axis));
         env.push(name, Val::Axis(axis), LocalKind::Axis);

@@ -10,6 +10,8 @@ use crate::sema::{Env, Sema, Val};
 use crate::source::Span;
 
 impl Sema<'_> {
+    /// Lowers `with_kl(loss, roll)` to `plus_kl(loss, logp(policy, roll), logp(anchor, roll))` of `std.settings`, where
+    /// `anchor` is a frozen copy of the trained model. If `beta` is 0, the result is `loss` itself.
     pub(crate) fn with_kl(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
         let [loss_arg, rollout_arg] = self.fixed_arguments(callee, args, &[required("loss"), required("rollout")])?;
         let loss = self.val(loss_arg?, env)?;
@@ -25,6 +27,7 @@ impl Sema<'_> {
         let anchor = self.reference_model(policy, span);
         let reference = Name { text: format!("{}_logp", self.graph.model(anchor).name), span };
         let mut values = vec![loss];
+        // The policy's pass is part of the `train` block. The anchor's is a node of its own, so it needs a name.
         for (model, name) in [(policy, None), (anchor, Some(&reference))] {
             let (args, mut env) = self.as_arguments(&[Val::Model(model), rollout.clone()], span);
             let logp = Name { text: "logp".into(), span };

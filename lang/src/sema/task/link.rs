@@ -1,4 +1,7 @@
 //! The choice of a program's task, and the names that the program imports from it.
+//!
+//! The *default* task is the one in the program's `use` line. A *chosen* task is another one that the run puts in its
+//! place, usually with `task=`.
 
 use std::rc::Rc;
 
@@ -27,7 +30,7 @@ impl Sema<'_> {
         let is_linked = self.link_task(import).is_some();
         self.task_failed_to_load |= !is_linked;
         for name in &import.names {
-            // Datasets get their definition when they are declared.
+            // Datasets and rewards are not lowered yet. They stay `Def::FromTask` until `export_task_items`.
             let def = if is_linked { self.task_export(name) } else { None };
             self.define(PROGRAM, name, def.unwrap_or(Def::Poison));
         }
@@ -51,7 +54,7 @@ impl Sema<'_> {
         }
     }
 
-    /// Gives the program the task's datasets and rewards that it imports, once they are declared.
+    /// Replaces the program's `Def::FromTask` placeholders by the task's datasets and rewards, once those are declared.
     pub(crate) fn export_task_items(&mut self) {
         let Some(task) = self.task.as_ref().filter(|task| task.module != PROGRAM) else { return };
         let items = self.modules[task.module].names.clone();
@@ -76,7 +79,9 @@ impl Sema<'_> {
         }
     }
 
-    /// An item's name on the command line. The task's training rows also go by the name under which the program imports them.
+    /// The name by which this run's command line refers to an item. That is the item's own name, with one exception: if
+    /// the program imports the task's training data under another name, and an override uses that name, it is returned
+    /// instead.
     pub(crate) fn override_name<'s>(&'s self, name: &'s str) -> &'s str {
         let task = self.task.as_ref().filter(|task| task.rows.name.text == name);
         let is_given = |alias: &&str| self.overrides.iter().any(|(given, _)| given.split('.').next() == Some(*alias));
@@ -127,10 +132,12 @@ impl Sema<'_> {
             .here("needed here")
             .label(task.rows.name.span, format!("the task's rows have `{}`", columns.join("`, `")));
 
-        let is_first = self.missing.insert((task.module, wanted.clone()));
+        let is_first = self.reported_names.insert((task.module, wanted.clone()));
         if is_first { self.fail(diagnostic.help(help)) } else { None }
     }
 
+    /// Decides which task the run uses, loads it, and sets `self.task`. `task=` comes first. Otherwise `prompts=FILE`
+    /// replaces a shipped default task by the generic task `prompts`. Otherwise the default task is used.
     fn link_task(&mut self, import: &Use) -> Option<()> {
         let (default_task, span) = match &import.path {
             UsePath::Dotted(path) => (path[1].text.clone(), path[0].span.to(path[1].span)),
@@ -143,13 +150,13 @@ impl Sema<'_> {
         }
         let imported_rows = import.names.iter().find(|name| self.is_stepped_over(name)).map(|name| name.text.clone());
 
-        // A program's own param of that name keeps its meaning.
-        let given =
-            self.override_value("task").filter(|_| self.declaration(PROGRAM, "task").is_none()).map(String::from);
-        let has_own_prompts = imported_rows.as_deref() == Some("prompts") && self.override_value("prompts").is_some();
+        // If the program declares a param named `task`, then `task=` sets that param and chooses no task.
+        let has_task_param = self.declaration(PROGRAM, "task").is_some();
+        let given = if has_task_param { None } else { self.override_value("task").map(String::from) };
+        let replaces_prompts = imported_rows.as_deref() == Some("prompts") && self.override_value("prompts").is_some();
         let name = match &given {
             Some(given) => given,
-            None if has_own_prompts && !is_file(&default_task) => "prompts",
+            None if replaces_prompts && !is_file(&default_task) => "prompts",
             None => &default_task,
         };
         self.warn_of_own_task_param();
@@ -259,6 +266,8 @@ impl Sema<'_> {
         Some(())
     }
 
+    /// The definition of a name that the program imports from its task. Reports a name that the task must have and
+    /// lacks.
     fn task_export(&mut self, name: &Name) -> Option<Def> {
         let task = self.task.as_ref()?;
         if self.declaration(task.module, &name.text).is_some() {
@@ -280,6 +289,7 @@ impl Sema<'_> {
         })
     }
 
+    /// Whether the program's `step` reads a dataset of this name.
     fn is_stepped_over(&self, name: &Name) -> bool {
         match self.written_step() {
             Some(step) => step.batches.iter().any(|batch| batch.over.text == name.text),

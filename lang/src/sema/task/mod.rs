@@ -69,17 +69,20 @@ impl Sema<'_> {
         if let Some(Def::Fn { module, item }) = self.item(name, task.module) {
             return self.inline_with((module, item), &Name { text: name.into(), span }, &[]);
         }
+        // The column is looked up from a span in the task's file, since it is in scope only there.
         match self.column(name, declared) {
             Some(column) => Some(Val::Expr(column)),
             None => self.missing_from_task(&Name { text: name.into(), span }),
         }
     }
 
-    /// Lowers the task's evaluations, or the default one if neither text has any.
+    /// Lowers the task's evaluations. If neither the task nor the program has one, lowers the default evaluation of
+    /// `std.task`.
     pub(crate) fn task_evaluations(&mut self) -> Option<()> {
         let Task { module, defaults, .. } = *self.task.as_ref()?;
         let policy = self.policy()?;
         let span = self.graph.model(policy).span;
+        // A task calls the trained model `policy`, whatever its name in the program.
         for module in [module, defaults] {
             self.modules[module].names.entry("policy".into()).or_insert((Def::Model(policy), span));
         }
@@ -118,12 +121,13 @@ impl Sema<'_> {
         self.inline(module, item, callee.span, callee, &args, &mut env)
     }
 
-    /// Arguments that stand for lowered values, and the scope that binds them.
+    /// Wraps lowered values as syntax, so that the compiler can make a call that is not in the text. Each value is
+    /// bound to a made-up name in a new scope. Returns arguments that read those names, and that scope.
     fn as_arguments(&self, values: &[Val], span: Span) -> (Vec<Arg>, Env) {
         let mut env = Env::of(self.module_of(span));
         let mut args = vec![];
         for (position, value) in values.iter().enumerate() {
-            // No identifier begins with a digit.
+            // The names are `0`, `1`, …, which cannot clash with an identifier.
             let name = Name { text: position.to_string(), span };
             env.push(&name, value.clone(), LocalKind::Implicit);
             args.push(Arg { label: None, value: Expr { id: ExprId(0), span, kind: ExprKind::Name(name.text) } });

@@ -8,7 +8,8 @@ use crate::sema::{Batch, Def, Env, Sema, Val};
 use crate::source::Span;
 
 impl Sema<'_> {
-    /// The name of an argument that is the task's `prompt`, or another of its prompts, such as `hinted_prompt`.
+    /// Returns the name in `argument` if it refers to a prompt of the task: `prompt`, or an imported name that ends in
+    /// `_prompt`.
     pub(crate) fn task_prompt_name<'e>(&self, argument: &'e Expr, env: &mut Env) -> Option<&'e str> {
         let ExprKind::Name(name) = &argument.kind else { return None };
         let is_imported = matches!(self.item(name, env.module), Some(Def::FromTask));
@@ -20,7 +21,8 @@ impl Sema<'_> {
         (is_prompt && env.find(name).is_none()).then_some(name)
     }
 
-    /// A prompt of the task with the settings `system` and `thinking`, if it goes through the chat template.
+    /// Lowers a prompt of the task. A chat prompt also gets the settings `system` and `thinking`; plain text is
+    /// returned as it is.
     pub(crate) fn task_prompt(&mut self, name: &str, span: Span) -> Option<Val> {
         let is_plain = self.datasets().any(|data| data.options.trl == Some(TextPrompts::Plain));
         let mut chat = match self.task_value(name, span)? {
@@ -39,19 +41,20 @@ impl Sema<'_> {
         if thinking != "auto" {
             let option = serde_json::json!({ "enable_thinking": thinking == "true" }).to_string();
             let option = self.constant(&Const::Text(option), span);
-            chat = self.on_chat(TextOp::Options, vec![chat, option], span);
+            chat = self.chat_operation(TextOp::Options, vec![chat, option], span);
         }
         Some(Val::Prompt(chat))
     }
 
-    /// The arguments of a `generate`. On the task's prompt, it also gets the options of `sampling()` that it does not set itself.
+    /// Completes the arguments of a `generate` that samples from the task's prompt. Options that the call lacks are
+    /// taken from the task's `sampling()`, and then from that of `std.task`. Other calls keep their arguments.
     pub(crate) fn with_task_sampling(&mut self, args: &[Arg], env: &mut Env) -> Vec<Arg> {
         let mut args = args.to_vec();
         let prompt = args.iter().position(|arg| self.task_prompt_name(&arg.value, env).is_some());
         let (Some(prompt), Some(task)) = (prompt, &self.task) else { return args };
 
         for module in [task.module, task.defaults] {
-            match (self.record_named("sampling", module), self.item_at("sampling", module)) {
+            match (self.shared_record("sampling", module), self.item_at("sampling", module)) {
                 (Some(options), _) => add_missing(&mut args, options),
                 (None, Some((Def::Fn { .. }, span))) => self.report(
                     Diagnostic::error(Code::WrongType, span, "`sampling` must be a record of options for `generate`")
@@ -68,7 +71,8 @@ impl Sema<'_> {
         args
     }
 
-    /// A step's row filter, with the conditions of the settings `prompt_limit` and `skip_long` if the rows are the task's.
+    /// Combines the `where` that is `written` on the `step` line with the conditions of the settings `prompt_limit` and
+    /// `skip_long`. These apply only to the task's datasets. Returns `None` if there is no condition.
     pub(crate) fn with_task_filter(&mut self, written: Option<ExprRef>, batch: Batch, span: Span) -> Option<ExprRef> {
         if Some(self.graph.data[batch.data.0 as usize].span.file) != self.task_file() {
             return written;
@@ -79,7 +83,7 @@ impl Sema<'_> {
         let filter = conditions
             .try_fold(first, |combined, next| self.binary(BinaryOp::And, (combined, span), (next, span), span))?;
 
-        if self.nodes.len() > batch.load + 1 || self.ty(filter).axes != [batch.rows] {
+        if self.has_nodes_after_load(batch) || self.ty(filter).axes != [batch.rows] {
             let message =
                 "rows cannot be chosen by their length, since this task's prompt is not made of its columns alone";
             return self.fail(Diagnostic::error(Code::TaskMismatch, span, message).help("leave out `prompt_limit=`"));
@@ -104,7 +108,9 @@ impl Sema<'_> {
     /// The row condition of `skip_long`, which is the task's `fits()`; `None` if that is off.
     fn response_length_filter(&mut self, span: Span) -> Option<ExprRef> {
         self.function_of(self.task.as_ref()?.module, "fits")?;
-        self.setting_value("skip_long").filter(|skips| *skips == Const::Bool(true))?;
+        if self.setting_value("skip_long")? != Const::Bool(true) {
+            return None;
+        }
         match self.task_value("fits", span)? {
             Val::Expr(fits) if self.elem(fits) == Elem::Bool => Some(fits),
             _ => self.fail(Diagnostic::error(

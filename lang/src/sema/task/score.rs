@@ -1,4 +1,7 @@
 //! `score(roll)`: the task's reward, or the functions, judges and reward models that `score=` puts in its place.
+//!
+//! The score is a weighted sum with one *term* per entry of `score=a,b`, and the weights of `weights=`. A reward may
+//! leave a response unscored; its value is then *none*, which behaves like NaN.
 
 use crate::ast::{self, Arg, BinaryOp, ItemKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -88,7 +91,8 @@ impl Sema<'_> {
         total.map(Val::Expr)
     }
 
-    /// A member of a rollout. While a continuation is scored, its text includes what it continues.
+    /// Resolves a member of a rollout. Inside `score(more, before: text)`, both `more.text` and `more.answer` give
+    /// `text + more.text`, so that the reward sees the whole response.
     pub(crate) fn scored_member(&mut self, rollout: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
         match self.task.as_ref().and_then(|task| task.scoring.continued) {
             Some((continued, before)) if continued == rollout && matches!(name, "text" | "answer") => {
@@ -99,7 +103,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The metrics of the rewards in a list, for the body that has just been lowered.
+    /// Takes the metrics that `log_term` has collected for the body that was just lowered.
     pub(crate) fn take_score_metrics(&mut self) -> Vec<Metric> {
         self.task.as_mut().map_or(vec![], |task| std::mem::take(&mut task.scoring.metrics))
     }
@@ -111,8 +115,8 @@ impl Sema<'_> {
 
     /// Whether the run names a reward, by `score=` or by choosing a task that has one.
     pub(crate) fn is_score_replaced(&self) -> bool {
-        self.replacement("score").is_some()
-            || self.has_own_reward() && self.graph.params.iter().any(|param| param.ty == "task")
+        let has_task_override = self.graph.params.iter().any(|param| param.ty == "task");
+        self.replacement("score").is_some() || (has_task_override && self.has_own_reward())
     }
 
     /// Whether the task has a score or an environment.
@@ -175,9 +179,11 @@ impl Sema<'_> {
         }
 
         let total = self.chain(BinaryOp::Add, &summands, span)?;
-        if masks.len() < terms.len() {
+        let is_always_scored = masks.len() < terms.len();
+        if is_always_scored {
             return Some(total);
         }
+        // Where no term has a score, `first` is none, so it serves as the result.
         let is_scored = self.chain(BinaryOp::Or, &masks, span)?;
         self.select((is_scored, span), (total, span), (first, span), span)
     }
@@ -192,15 +198,17 @@ impl Sema<'_> {
     fn term_value(&mut self, scorer: Scorer, rollout: RolloutId, call: &Name, node: &Name) -> Option<ExprRef> {
         let span = call.span;
         let value = match scorer {
-            Scorer::Function(function) => self
-                .inline_with(function, call, &[Val::Rollout(rollout)])
-                .inspect(|value| self.name_reward_call(value, &node.text))?,
+            Scorer::Function(function) => {
+                let value = self.inline_with(function, call, &[Val::Rollout(rollout)])?;
+                self.name_reward_call(&value, &node.text);
+                value
+            }
             Scorer::Environment if self.has_environment(rollout) => Val::Expr(self.member(rollout, "reward", span)?),
             Scorer::Environment => return self.missing_from_task(call),
             Scorer::Reward(reward) => {
                 let values = self.reward_arguments(reward, rollout, span)?;
                 let (args, mut env) = self.as_arguments(&values, span);
-                Val::Expr(self.reward_named(reward, span, call, &args, &mut env, Some(node))?)
+                Val::Expr(self.add_reward_node(reward, span, call, &args, &mut env, Some(node))?)
             }
             Scorer::Model(_) if self.task.as_ref()?.scoring.continued.is_some() => {
                 let message = "a reward model cannot score the continuation of a step";
@@ -240,7 +248,8 @@ impl Sema<'_> {
         Some(values)
     }
 
-    /// Logs a term's mean over the first rollout that the step or the evaluations score.
+    /// Logs a term's mean as `score.TERM`, or as `held_score.TERM` in an evaluation. If `score` is called several
+    /// times, only the first call logs each name.
     fn log_term(&mut self, term: &str, value: ExprRef, span: Span) -> Option<()> {
         let is_evaluation = self.body.as_ref()?.scope != Scope::Step;
         let name = format!("{}score.{term}", if is_evaluation { "held_" } else { "" });
@@ -305,6 +314,9 @@ impl Sema<'_> {
         }
     }
 
+    /// Adds the reward or the model for one entry of `score=` to the graph. A Python function or a URL has no
+    /// declaration of its own, so it takes the signature and options of the task's `reward score`, or else those of
+    /// `std.task`.
     fn declare_scorer(&mut self, entry: &ScoreEntry, name: &Name) -> Option<Scorer> {
         let super::Task { module, defaults, .. } = *self.task.as_ref()?;
         let task_reward = self.reward_item(module, "score");
