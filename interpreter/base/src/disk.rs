@@ -24,7 +24,7 @@ pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 /// Replaces the text of one of the user's own files atomically. A link stays a link.
 pub fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     let path = path.canonicalize()?;
-    // Renaming would replace a read-only file too.
+    // Fail if the file is read-only. `put` would not notice, since it renames a new file over the old one.
     std::fs::OpenOptions::new().write(true).open(&path)?;
     put(&path, text.as_bytes())
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The folder's name. No model's name has a hyphen.
+/// The folder's name. It cannot collide with the folder of a saved model, since model names have no hyphens.
 pub const FOLDER: &str = "eval-rows";
 
 /// The file of the evaluations after an iteration.

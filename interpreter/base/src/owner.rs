@@ -1,4 +1,6 @@
 //! The owner of a run directory. Writers check it, since a run that was frozen or cut off may have been replaced.
+//!
+//! The owner is the one run that may write to the directory. It is identified by an id, which the file `.owner` holds.
 
 use std::path::Path;
 

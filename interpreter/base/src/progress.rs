@@ -15,8 +15,9 @@ static CANCELLED: OnceLock<Instant> = OnceLock::new();
 static STOPPING: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 static REPORT: OnceLock<fn(Diagnostic)> = OnceLock::new();
 
-/// Heartbeat: counts a layer, a token, a tensor, a reply, or a moment of a wait that has its own timeout. `--patience` is the
-/// longest time without one.
+/// Sends a heartbeat, which tells the watchdog that the process is not stalled. Call it after each small unit of work,
+/// such as a layer or a token, and during a wait that has its own timeout. `--patience` is the longest time allowed
+/// between heartbeats.
 pub fn advance() {
     STEPS.fetch_add(1, Ordering::Relaxed);
 }
@@ -26,7 +27,8 @@ pub fn steps() -> u64 {
     STEPS.load(Ordering::Relaxed)
 }
 
-/// Cancels every current and future call of this process, regardless of `otherwise`.
+/// Cancels every current and future call of this process. Such a call fails even if the program gives a fallback value
+/// with `otherwise`.
 pub fn cancel() {
     CANCELLED.get_or_init(Instant::now);
 }

@@ -1,4 +1,7 @@
 //! Tracks how a dataset was read: the forms of its rows, the columns that were used, and those that were ignored.
+//!
+//! A form is a known layout of rows, such as Alpaca or ShareGPT. The result ends the dataset's status line, so that
+//! users see what is left out.
 
 use std::sync::Arc;
 
@@ -127,6 +130,7 @@ impl Account {
             self.ignored_parts.extend(reading.ignored_parts.iter().cloned());
         }
 
+        // The undecoded columns of a Parquet file appear in no row. Record them once per file, from its schema.
         if let Some(schema) = &reading.schema
             && self.last_schema.as_ref().is_none_or(|last| !Arc::ptr_eq(last, schema))
         {
@@ -135,7 +139,8 @@ impl Account {
         }
     }
 
-    /// Adds the fields of a cell that no declared path leads to.
+    /// Records the unread fields of a nested cell. If the program declares only `meta.answer`, then `meta.source`
+    /// counts as ignored.
     fn add_other_fields(&mut self, data: &Data, name: &str, cell: &Json) {
         let paths = || data.columns.iter().map(|column| &column.source);
         let cells = Map::from_iter([(name.into(), cell.clone())]);
@@ -154,6 +159,8 @@ impl Account {
         }
     }
 
+    /// Counts one row's use of a column. `position` is only a guess at the column's index in `self.columns`; any value
+    /// is correct.
     fn add_column(&mut self, position: usize, name: &str, used: ColumnUse) {
         // Most rows have their columns in the order of the first, which saves hashing.
         let is_in_place = self.columns.get_index(position).is_some_and(|(known, _)| known == name);
@@ -163,8 +170,11 @@ impl Account {
             None => return,
         };
 
-        self.columns[index].read += usize::from(used == ColumnUse::Read);
-        self.columns[index].ignored += usize::from(used == ColumnUse::Ignored);
+        match used {
+            ColumnUse::Read => self.columns[index].read += 1,
+            ColumnUse::Ignored => self.columns[index].ignored += 1,
+            ColumnUse::Blank => {}
+        }
     }
 }
 

@@ -13,7 +13,8 @@ use crate::{coerce, conversation, path};
 /// The setting that reads `column` from `header`, in the syntax of the command line or of the Python interface.
 pub(crate) fn mapping(data: &Data, column: &Column, header: &str) -> String {
     let name = format!("{}.{}", data.name, column.name);
-    if data.path.rsplit('/').nth(1) == Some(crate::FROM_PYTHON) {
+    let parent_folder = data.path.rsplit('/').nth(1);
+    if parent_folder == Some(crate::FROM_PYTHON) {
         return format!("`params={{{name:?}: {header:?}}}`");
     }
 
@@ -21,7 +22,8 @@ pub(crate) fn mapping(data: &Data, column: &Column, header: &str) -> String {
     if is_one_word { format!("`{name}={header}`") } else { format!("`{name}='{}'`", header.replace('\'', r"'\''")) }
 }
 
-/// Help text for a mismatched cell of the normal form, whose declaration is seldom the user's.
+/// Help text for a mismatched cell in a dataset with `trl:`. Such a dataset is usually declared by a shipped program,
+/// so the help suggests changing the file or a setting, not the declaration.
 pub(crate) fn for_form(data: &Data, column: &Column, cell: &Json) -> Option<String> {
     data.options.trl?;
     let expected = match column.elem {
@@ -92,11 +94,14 @@ pub(crate) fn of(column: &Column, cell: &Json) -> String {
 
 /// The type that reads a list as it is.
 fn list_type(items: &[Json]) -> Elem {
-    match items {
-        _ if items.iter().all(Json::is_string) => Elem::TextList,
-        _ if !items.iter().all(coerce::is_number) => Elem::Json,
-        _ if items.iter().any(Json::is_f64) => Elem::FloatList,
-        _ => Elem::IntList,
+    if items.iter().all(Json::is_string) {
+        Elem::TextList
+    } else if !items.iter().all(coerce::is_number) {
+        Elem::Json
+    } else if items.iter().any(Json::is_f64) {
+        Elem::FloatList
+    } else {
+        Elem::IntList
     }
 }
 
@@ -117,17 +122,13 @@ fn for_number(name: &str, text: &str) -> String {
 
     let text = text.trim();
     let plain = text.replace(['$', ','], "");
-    match text {
-        _ if THOUSANDS.is_match(text) => {
-            format!("declare `{name}: text` and use `number({name})`, which is {plain} here")
-        }
-        _ if OTHER_NOTATION.is_match(text) => {
-            "write the number with a decimal point and no separators or symbols other than a leading minus: -1234.5"
-                .into()
-        }
-        _ if text.contains(|c: char| c.is_ascii_digit()) => {
-            format!("declare `{name}: text` and use `last_number({name})`")
-        }
-        _ => format!("declare `{name}: text` and compare it: `{name} == {}`", quoted(text)),
+    if THOUSANDS.is_match(text) {
+        format!("declare `{name}: text` and use `number({name})`, which is {plain} here")
+    } else if OTHER_NOTATION.is_match(text) {
+        "write the number with a decimal point and no separators or symbols other than a leading minus: -1234.5".into()
+    } else if text.contains(|c: char| c.is_ascii_digit()) {
+        format!("declare `{name}: text` and use `last_number({name})`")
+    } else {
+        format!("declare `{name}: text` and compare it: `{name} == {}`", quoted(text))
     }
 }

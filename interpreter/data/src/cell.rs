@@ -18,7 +18,7 @@ const MAX_LISTED: usize = 8;
 /// Longest text that a message quotes, in characters.
 pub(crate) const MAX_SHOWN: usize = 24;
 /// Integers below 2^53 are exact in f64.
-const EXACT: f64 = 9_007_199_254_740_992.0;
+const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 /// Checks a row's cell of a column: D301 if it is missing, D302 if it has the wrong type, D329 if an image cannot be decoded.
 pub fn problem(data: &Data, column: &Column, row: &Row) -> Option<Diagnostic> {
@@ -34,6 +34,7 @@ pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> R
         let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
         Box::new(Diagnostic::error(code, column.span, message).help(help))
     };
+    // An error in the layout of the whole row is reported only once, for the prompt column.
     if let Some(form_error) = row.reading.error.as_ref()
         && column.name == "prompt"
     {
@@ -63,6 +64,7 @@ pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> R
 
 /// D301 for a column that no row has; `row` is the first row.
 pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
+    // List only the columns that the file has. Normalizing the row appends further ones.
     let mut cells = Map::from_iter(row.object.clone().into_iter().take(row.reading.columns.len()));
     forms::restore_texts(data, &mut cells);
     let names = path::names(&cells);
@@ -80,8 +82,8 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
     let near = most_similar(&column.source, &names);
     let similar = near.map_or(String::new(), |near| format!("a similar one: `{near}`; "));
 
-    // The declaration is in a task, which may be a shipped one.
-    if column.span.file.0 != 0 || data.options.trl.is_some() {
+    // The declaration may be in a shipped task or program, so suggest a setting instead of an edit.
+    if crate::is_declared_outside_program(column) || data.options.trl.is_some() {
         let mapping = advice::mapping(data, column, near.unwrap_or("NAME"));
         return error.help(format!("{similar}{mapping} reads it from another column"));
     }
@@ -139,7 +141,7 @@ fn scalar(elem: Elem, cell: &Json, images: ImageReader) -> std::result::Result<S
         (Elem::Float | Elem::Int, Json::Null) => Scalar::Num(f64::NAN),
         (Elem::Float, Json::Number(n)) => Scalar::Num(n.as_f64().unwrap_or(f64::NAN)),
         (Elem::Int, Json::Number(n)) => {
-            let integer = n.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < EXACT);
+            let integer = n.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < MAX_EXACT_INTEGER);
             Scalar::Num(integer.ok_or(CellError::Kind)?)
         }
         (Elem::Bool, Json::Bool(b)) => Scalar::Bool(*b),
@@ -177,7 +179,11 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), CellError>
 
 impl Cells for Row {
     fn cell(&self, source: &str, elem: Elem) -> Option<Scalar> {
-        let cell = self.object.get(source).filter(|_| self.reading.error.is_none())?;
+        if self.reading.error.is_some() {
+            return None;
+        }
+
+        let cell = self.object.get(source)?;
         scalar(elem, cell, ImageReader { row: self, source, access: Access::Read(None) }).ok()
     }
 }

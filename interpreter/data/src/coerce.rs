@@ -13,8 +13,10 @@ const MISSING_VALUES: [&str; 12] =
 /// Spreadsheet errors, which replace a number that could not be computed.
 const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"];
 
-/// Stores each declared cell of a row under its source path, coerced to the declared type if possible. `text` is the row's raw
-/// JSON, from which numbers are taken verbatim.
+/// Fits a row to the program's declaration. Headers are renamed to their declared spelling, a nested field such as
+/// `meta.answer` is copied to a top-level key of that name, and each declared cell is cast to its type if possible.
+///
+/// `text` is the row's raw JSON. A number that becomes text is taken from there, so that `1.50` keeps its last digit.
 pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str>) {
     crate::headers::respell(data, object);
 
@@ -48,7 +50,8 @@ pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str
     forms::spell_numbers(data, object, text);
 }
 
-/// Casts a cell to a type; `None` if it stays unchanged, valid or not. `spelled` returns the cell with its numbers verbatim.
+/// Casts a cell to the type `elem`. `None` means that there is no conversion to make: the cell either has the type
+/// already or cannot get it. `spelled` returns the cell with its numbers as strings, exactly as the file writes them.
 pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) -> Option<Json> {
     let to_text = |n: &Number| Some(Json::String(n.to_string()));
     if let Some(big) = big_integers::digits(cell) {
@@ -117,7 +120,8 @@ fn parse_json_cell(cell: &str) -> Option<Json> {
         text => big_integers::from_json(text).ok().or_else(|| {
             // A word, or digits with a leading zero, stay text.
             let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
-            python_literal::literal(text).filter(|_| is_literal).or_else(|| python_literal::array_of_numbers(text))
+            let literal = if is_literal { python_literal::literal(text) } else { None };
+            literal.or_else(|| python_literal::array_of_numbers(text))
         }),
     }
 }

@@ -20,7 +20,11 @@ pub struct ColumnNames {
 
 impl ColumnNames {
     /// Records the columns of the next row of `data`.
+    ///
+    /// A column is also recorded under its aliases: the name to which a setting maps it, and its lower-case name.
+    /// Columns of media are left out, unless the program reads them as images.
     pub fn add(&mut self, data: &Data, row: &Row) {
+        // Rows arrive file by file, so this row belongs to the last entry or starts a new one.
         let path = row.file(&data.path);
         let (path, mut in_file) =
             self.files.pop_if(|(last, _)| last == path).unwrap_or_else(|| (path.into(), BTreeSet::new()));
@@ -42,7 +46,8 @@ impl ColumnNames {
         self.files.push((path, in_file));
     }
 
-    /// Pairs the dataset's `name` with all columns, then the path of each file that lacks some with that file's columns.
+    /// The sets of columns, each with a label for messages. First come all columns, under the dataset's `name`. Then
+    /// comes each file that lacks some of them, under its path.
     pub fn by_source<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a BTreeSet<String>)> {
         let lacking = self.files.iter().filter(|(_, names)| names.len() < self.all.len());
         [(name, &self.all)].into_iter().chain(lacking.map(|(path, names)| (&**path, names)))

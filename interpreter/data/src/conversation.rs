@@ -60,6 +60,7 @@ pub(crate) fn messages(cell: &Json) -> Result<Vec<Message>, CellError> {
     match &*parsed(cell)? {
         Json::Array(items) => items.iter().enumerate().map(message).collect(),
         one @ Json::Object(keys) if is_plain_message(keys) || role_key(keys).is_some() => {
+            // A text prompt is stored as one message, with its system message and history under a special key.
             let last = message((0, one))?;
             match keys.iter().find(|(key, _)| *key == EARLIER_MESSAGES) {
                 Some((_, earlier)) => Ok([messages(earlier)?, vec![last.without(&[EARLIER_MESSAGES])]].concat()),
@@ -106,6 +107,8 @@ fn role_key(keys: &Map<String, Json>) -> Option<&'static str> {
     ["role", "from"].into_iter().find(is_present)
 }
 
+/// Validates the message at `index` of a list, and converts it to the keys that chat templates read. ShareGPT's
+/// `{"from": "human", "value": …}` becomes `{"role": "user", "content": …}`.
 fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     let number = index + 1;
     let Json::Object(keys) = item else {

@@ -87,6 +87,7 @@ pub fn glob_files(folder: &Path, pattern: &str) -> Vec<PathBuf> {
     }
 
     let expand = |full_pattern: PathBuf| {
+        // Escape the longest prefix that is an existing folder, since its name may contain characters such as `[`.
         let root = full_pattern.ancestors().skip(1).find(|path| path.is_dir()).unwrap_or(Path::new(""));
         let escaped = Path::new(&glob::Pattern::escape(root.to_str()?)).join(full_pattern.strip_prefix(root).ok()?);
         let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
@@ -106,8 +107,9 @@ pub fn glob_files(folder: &Path, pattern: &str) -> Vec<PathBuf> {
 
 /// The files that a path names: one file, or a comma-separated list of files and globs.
 fn listed_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
+    // An existing path is one file, even if its name has commas or wildcards.
     if files::find(folder, &data.path).is_some() {
-        // A program's path may be a param, and no other reader could make sense of a workbook.
+        // The extension `.xlsx` overrides the declared format: a user may pass a workbook to a program with `jsonl(path)`.
         let format =
             DataFormat::of_path(&data.path).filter(|format| *format == DataFormat::Xlsx).unwrap_or(data.format);
         return Ok(vec![DataFile { data: Data { format, ..data.clone() }, path: locate(data, folder)? }]);

@@ -16,7 +16,8 @@ pub(crate) fn is_declared(data: &Data, name: &str) -> bool {
     data.columns.iter().any(|column| column.source == name)
 }
 
-/// The spelling that the program has for a column of the file, or for the column that holds a nested field.
+/// The program's spelling of a column of the file. For the header `Meta`, it is `meta` if the program declares `meta`
+/// or a nested field such as `meta.answer`. An exact match takes precedence.
 pub(crate) fn declared_spelling<'d>(data: &'d Data, header: &str) -> Option<&'d str> {
     let names = || {
         let sources = data.columns.iter().map(|column| column.source.as_str());
@@ -26,8 +27,10 @@ pub(crate) fn declared_spelling<'d>(data: &'d Data, header: &str) -> Option<&'d 
     names().find(|name| *name == header).or_else(|| names().find(|name| is_same_name(header, name)))
 }
 
-/// Gives the columns of a row the program's spelling, unless another column has it.
+/// Renames a row's columns to the program's spelling, keeping their order: `Prompt` becomes `prompt`. A column keeps
+/// its name if the row already has another one with the new name.
 pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
+    // Fast path: if all names on both sides are lower-case and without spaces, there is nothing to rename.
     let is_lowercase = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase());
     if row.keys().chain(data.columns.iter().map(|column| &column.source)).all(|name| is_lowercase(name)) {
         return;

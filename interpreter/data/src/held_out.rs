@@ -1,6 +1,8 @@
 //! The train/test split of one source, by a hash of each row's prompt.
 //!
 //! It depends on neither a seed nor the order of rows and files. Stored runs resume on it, so the hash must never change.
+//!
+//! A prompt is held out if its hash is below a threshold, so rows with the same prompt are always on the same side.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +13,9 @@ use sha2::{Digest, Sha256};
 use crate::forms::EARLIER_MESSAGES;
 use crate::{DataFile, Extent, ReadError, Row, Sink, feed};
 
-/// Up to this many distinct prompts, the share is exact. Beyond it, each is held out with that probability, and no pass over the
-/// whole source is needed.
+/// Up to this many distinct prompts, the threshold is chosen from their sorted hashes, so that exactly the requested
+/// share is held out. With more, it is that share of the range of hashes, which is approximate but needs no pass over
+/// the whole source.
 const MAX_RANKED_PROMPTS: usize = 4096;
 
 /// Names of columns that hold a prompt, or a part of one.
@@ -90,6 +93,8 @@ fn prompt_hash(data: &Data, row: &Row) -> Option<u64> {
         return None;
     }
 
+    // The prompt consists of the images and the columns in `PROMPTS`. If none has such a name, it is all columns but
+    // `RESPONSES`.
     let has_named_prompt = data.columns.iter().any(|column| PROMPTS.contains(&&*column.name));
     let is_prompt = |column: &Column| {
         let name = column.name.as_str();

@@ -1,4 +1,6 @@
 //! Reads the images of a row, as `datasets`, verl and TRL store them, into the store. Their cells become references.
+//!
+//! A reference is a short string with the image's digest, by which the process-wide store finds its bytes.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -137,7 +139,8 @@ impl ImageReader<'_> {
         items.iter().filter_map(|item| self.read(item).transpose()).map(|image| image.map(Json::from)).collect()
     }
 
-    /// A conversation with references for its content parts, and for the columns of images that TRL would add.
+    /// Reads the images of a conversation. Image content parts become references within the message's text. As in TRL,
+    /// the images of an undeclared column `image` or `images` are inserted too.
     pub fn conversation(&self, chat: Conversation) -> Result<Conversation> {
         let chat = self.with_parts(chat)?;
         let exchange = self.row.part.as_ref().and_then(|part| forms::exchange(&part.data, self.source));
@@ -147,14 +150,16 @@ impl ImageReader<'_> {
 
         let images = ImageReader { source, ..*self }.list(images)?;
         let cells = &self.row.object;
-        // The response may have markers too, so the images go into both together.
+        // The row's images are distributed over the markers of the prompt and the response. So join the two, insert the
+        // images, and return only the half that this cell holds.
         let messages = |source: Option<&str>| {
             let parsed = source.and_then(|source| conversation(cells.get(source)?, cells).ok());
             self.with_parts(parsed.unwrap_or_else(|| Conversation::new([])))
         };
         let prompt_part = messages(prompt)?;
-        let whole = rlhf_text::images::insert(&prompt_part.followed_by(&messages(response)?.messages), &images.into());
-        let (prompt_part, response_part) = whole.messages.split_at(prompt_part.messages.len());
+        let combined =
+            rlhf_text::images::insert(&prompt_part.followed_by(&messages(response)?.messages), &images.into());
+        let (prompt_part, response_part) = combined.messages.split_at(prompt_part.messages.len());
         Ok(chat.with(if prompt == Some(self.source) { prompt_part } else { response_part }))
     }
 
@@ -288,7 +293,10 @@ fn as_list(cell: &Json) -> Option<&[Json]> {
 
 /// The bytes of an image anywhere in a value.
 fn search(value: &Json, id: ImageId) -> Option<Vec<u8>> {
-    let matching_bytes = || Location::of(value).ok()??.bytes().filter(|bytes| ImageId::of(bytes) == id);
+    let matching_bytes = || {
+        let location = Location::of(value).ok().flatten()?;
+        location.bytes().filter(|bytes| ImageId::of(bytes) == id)
+    };
     match value {
         Json::Object(fields) => fields.values().find_map(|field| search(field, id)),
         Json::Array(items) => matching_bytes().or_else(|| items.iter().find_map(|item| search(item, id))),

@@ -12,6 +12,11 @@
 //!
 //! Text files may be compressed ([`formats::input`]). Cells are coerced to their declared types if possible ([`coerce`]); `null`,
 //! an empty numeric CSV cell and a missing key are none.
+//!
+//! Terms used throughout the crate: a `Data` is the program's declaration of a dataset. A declared column has a `name`
+//! in the program and a `source`, its name or dotted path in the file. A part is one file of a dataset, and the head is
+//! the dataset's first rows, which `check` reads. A side is the training rows or the held-out rows of a source that is
+//! split.
 
 mod account;
 mod advice;
@@ -160,6 +165,7 @@ impl Row {
         }
         forms::restore_texts(data, &mut cells);
 
+        // Add aliases: first the new names of mapped columns, then lower-case names such as `answer` for `Answer`.
         let renamed = mapped_columns(data)
             .filter(|column| column.source != rlhf_graph::NO_DATA)
             .filter_map(|column| Some((column.name.clone(), cells.get(&column.source)?.clone())));
@@ -338,7 +344,8 @@ impl<'a> RowBuffer<'a> {
 
 impl Sink for RowBuffer<'_> {
     fn full(&self) -> bool {
-        self.budget == 0 || self.rows.len() == self.limit && (self.seen.all() || self.lookahead == MAX_LOOKAHEAD)
+        let is_column_search_over = || self.seen.all() || self.lookahead == MAX_LOOKAHEAD;
+        self.budget == 0 || self.rows.len() == self.limit && is_column_search_over()
     }
 
     fn skip(&mut self, row: &Row) {
@@ -382,10 +389,15 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     problem.map_or(Ok(table), |error| Err(Box::new(error)))
 }
 
-/// The columns that the command line or a task reads under another name, by which rewards get them too. For a program's own `from`,
-/// rewards have only the file's name.
+/// The columns that a task or a setting such as `demos.prompt=question` has renamed. Rewards get these under both
+/// names. A column that the program itself renames with `from` is not included: rewards know only its name in the file.
 fn mapped_columns(data: &Data) -> impl Iterator<Item = &rlhf_graph::Column> {
-    data.columns.iter().filter(|column| column.name != column.source && column.span.file.0 != 0)
+    data.columns.iter().filter(|column| column.name != column.source && is_declared_outside_program(column))
+}
+
+/// Whether a column comes from a task or the command line. The program's own text is source file 0.
+fn is_declared_outside_program(column: &rlhf_graph::Column) -> bool {
+    column.span.file.0 != 0
 }
 
 /// The columns of [`FOR_REWARDS`] to read: none unless a reward could ask for them.

@@ -14,14 +14,16 @@ use crate::headers::is_declared;
 use crate::images::is_image_column;
 use crate::media_value::{self, MediaValue};
 
-/// The placeholders of verl and LLaMA-Factory, and those that processors expand. Within a sentence, `<video>` is HTML.
+/// Matches the placeholders for media in a text: those of verl and LLaMA-Factory, and those of model processors.
+/// `<video>` and `<audio>` count only at the start or end of a line, since elsewhere they are likely HTML.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
     rlhf_text::pattern(
         r"(?m)<image( [0-9]+)?>|^<(video|audio)>|<(video|audio)>$|<\|(image|video|audio)(_pad|_[0-9]+)?\|>|<start_of_image>|\[IMG\]",
     )
 });
 
-/// A file name, a URL or Base64. The name of a container's image is none of these.
+/// Matches a file name, a URL or Base64. It does not match a Docker image such as `python:3.12`, which a column `image`
+/// may hold too.
 static REFERENCE: LazyLock<Regex> =
     LazyLock::new(|| rlhf_text::pattern(r"(?i-u)\.[a-z][a-z0-9]{2,3}($|[?'\x22])|^data:|://|^[a-z0-9+/]{80}"));
 

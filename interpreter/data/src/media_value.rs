@@ -24,7 +24,8 @@ pub(crate) enum MediaValue<'a> {
     File(&'a str),
 }
 
-/// The first media in a cell. Those in messages belong to their conversation.
+/// The first image, video or audio in a cell. Chat messages are not searched, because their media are read with the
+/// conversation.
 pub(crate) fn find(cell: &Json) -> Option<MediaValue<'_>> {
     match cell {
         Json::String(text) => in_text(text),

@@ -13,6 +13,10 @@ use crate::reading::Reading;
 /// The keywords of JSON Schema that take any value.
 const VALUE_KEYWORDS: [&str; 4] = ["default", "const", "example", "examples"];
 
+/// Removes the padding from a row's `tools`, and then from the tool calls in its conversations.
+///
+/// There are three signs of padding: the Parquet schema stores arguments as structs, a tool's parameters have a null
+/// that JSON Schema forbids, or a user message has a null `tool_calls`.
 pub(crate) fn remove(data: &Data, row: &mut Map<String, Json>, reading: &mut Reading) {
     let chats = || data.columns.iter().filter(|column| column.elem == Elem::Chat).map(|column| &column.source);
     if chats().next().is_none() {
@@ -22,7 +26,8 @@ pub(crate) fn remove(data: &Data, row: &mut Map<String, Json>, reading: &mut Rea
     let mut is_padded = reading.schema.as_ref().is_some_and(|schema| schema.has_struct_arguments);
     if let Some((_, tools)) = row.iter_mut().find(|(name, _)| *name == "tools") {
         let is_struct = is_padded && tools.is_array();
-        is_padded |= edit(tools, |tools| (is_struct || has_padded_parameters(tools)) && remove_nulls(tools));
+        is_padded |=
+            edit(tools, |tools| if is_struct || has_padded_parameters(tools) { remove_nulls(tools) } else { false });
     }
 
     let is_chat = |name: &String| chats().any(|chat| chat == name) || forms::may_read(data, name);
@@ -36,7 +41,9 @@ pub(crate) fn remove(data: &Data, row: &mut Map<String, Json>, reading: &mut Rea
 
     is_padded |= row.iter().any(|(name, cell)| is_chat(name) && has_padded_message(cell));
     for (_, chat) in row.iter_mut().filter(|(name, _)| is_chat(name)) {
-        if edit(chat, |chat| (is_padded || has_padded_message(chat)) && remove_null_arguments(chat)) {
+        let is_changed =
+            edit(chat, |chat| if is_padded || has_padded_message(chat) { remove_null_arguments(chat) } else { false });
+        if is_changed {
             reading.ignore("the null arguments of tool calls");
         }
     }
@@ -46,7 +53,10 @@ pub(crate) fn remove(data: &Data, row: &mut Map<String, Json>, reading: &mut Rea
 fn edit(cell: &mut Json, change: impl Fn(&mut Json) -> bool) -> bool {
     let Json::String(text) = cell else { return change(cell) };
     let has_null = text.contains("null") || text.contains("None");
-    let Some(mut value) = has_null.then(|| parse_container(text)).flatten() else { return false };
+    if !has_null {
+        return false;
+    }
+    let Some(mut value) = parse_container(text) else { return false };
 
     let is_changed = change(&mut value);
     if is_changed {

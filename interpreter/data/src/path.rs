@@ -34,7 +34,8 @@ fn find_inside<'a>(cell: &'a Json, path: &str, elem: Elem) -> Option<Cow<'a, Jso
             }
         }
         Json::String(text) => {
-            let in_json = raw_json::find(&object::without_non_finite(text), path).filter(|_| elem != Elem::Json);
+            let in_json =
+                if elem == Elem::Json { None } else { raw_json::find(&object::without_non_finite(text), path) };
             // Falls back to a Python literal.
             let in_literal = || find_inside(&conversation::parse_container(text)?, path, elem).map(Cow::into_owned);
             in_json.or_else(in_literal).map(Cow::Owned)

@@ -1,4 +1,7 @@
 //! The record of how one row was read. A column counts as ignored unless a reader marks it.
+//!
+//! A form is a known layout of rows, such as Alpaca. In a dataset with `trl:`, each row is converted from its form to
+//! the normal form: a `prompt` and its responses.
 
 use std::sync::Arc;
 
@@ -65,7 +68,9 @@ impl Row {
         let initial_use = |cell: &Json| if is_blank(cell) { ColumnUse::Blank } else { ColumnUse::Ignored };
         self.reading.columns = self.object.values().map(initial_use).collect();
 
-        // Padding is removed twice: it would hide the common prompt of a pair, and normalizing may parse text that has more.
+        // Arrow's null padding is removed before normalizing, because it would make the shared prompt of `chosen` and
+        // `rejected` differ. It is removed again afterwards, because normalizing may parse cells that hold JSON as
+        // text.
         null_padding::remove(data, &mut self.object, &mut self.reading);
         forms::normalize(data, &mut self.object, &mut self.reading);
         null_padding::remove(data, &mut self.object, &mut self.reading);
@@ -78,7 +83,8 @@ impl Row {
         self
     }
 
-    /// Whether a column is read without a form.
+    /// Whether the program reads a column as it is. Columns that go through the normal form are not counted here: the
+    /// conversion marks those that it uses.
     fn is_read_directly(&self, data: &Data, name: &str) -> bool {
         if is_declared(data, name) {
             return self.reading.form.is_none()

@@ -198,8 +198,10 @@ impl FileIndex {
         let mut bytes = vec![0; offset.length as usize];
         let read = self.file.read_exact_at(&mut bytes, offset.at);
         let is_unchanged = read.is_ok() && crc32fast::hash(&bytes) == offset.checksum;
-        let text = std::str::from_utf8(&bytes).ok().filter(|_| is_unchanged);
-        if let Some(Ok(Json::Object(object))) = text.map(|text| object::read(self.data(), text)) {
+        if is_unchanged
+            && let Ok(text) = std::str::from_utf8(&bytes)
+            && let Ok(Json::Object(object)) = object::read(self.data(), text)
+        {
             let row = Row { part: Some(self.part.clone()), ..Row::new(index + 1, None, object) };
             return Ok(if self.is_scratch { row } else { row.normalized(self.data()) });
         }
@@ -295,6 +297,8 @@ impl<'a> IndexBuilder<'a> {
         // The cells that are added from here on stay out of the dataset's checksum.
         let hashed_cells = cells.len();
         cells.extend(for_rewards(self.data).iter().copied().filter_map(cell));
+        // Unread media are not copied. `true` takes their place, so that the warning about them (D326) still finds the
+        // column.
         for (name, _) in object.iter().filter(|(name, cell)| media::has_media(name, cell)) {
             cells.entry(name).or_insert(true.into());
         }

@@ -1,4 +1,8 @@
 //! The tokens that an image becomes in a prompt, by the rules of transformers' processors. They follow from its size alone.
+//!
+//! There are two schemes. With a grid (Qwen), the image is resized to rows and columns of tokens. With tiles (Idefics3,
+//! SmolVLM), it is cut into squares with a fixed number of tokens each, followed by one tile that shows the whole
+//! image.
 
 use std::path::Path;
 
@@ -15,8 +19,8 @@ use crate::{ImageId, Size, invalid, store, unsupported};
 const MAX_ASPECT: usize = 200;
 /// Idefics3's limit on an image's side in pixels.
 const MAX_EDGE: usize = 4096;
-/// Tiles along a side in the published processors. From this number on, the processor's own limit is not encoded in the token
-/// ids, which must stay equal to those of stored runs.
+/// The number of tiles along a side that the published processors allow. `max_tiles` applies a processor's limit only
+/// if it is lower. Applying it always would change the token ids that stored runs have.
 const PUBLISHED_TILES: usize = 4;
 const TILE_BOUNDARY: &str = "<fake_token_around_image>";
 
@@ -147,7 +151,8 @@ impl ImageLayout {
         sizing.max_pixels.min(self.max_tokens.saturating_mul(sizing.token_side.pow(2))).min(MAX_PIXELS)
     }
 
-    /// The most tiles along a side. The tokens carry it to other models, whose processors may allow more.
+    /// The maximum number of tiles along a side, by `image_tokens:` and the processor's size limit. It is encoded in
+    /// the token ids, so that another model, whose processor may allow more, tiles the image in the same way.
     fn max_tiles(&self, sizing: TileSizing) -> usize {
         // One tile of the budget goes to the whole image.
         let by_tokens = (self.max_tokens / sizing.tokens - 1).isqrt();

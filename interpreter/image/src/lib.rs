@@ -46,7 +46,10 @@ impl ImageId {
     }
 
     fn parse(hex: &str) -> Option<ImageId> {
-        u128::from_str_radix(hex, 16).ok().filter(|_| hex.len() == Self::BITS / 4).map(ImageId)
+        if hex.len() != Self::BITS / 4 {
+            return None;
+        }
+        u128::from_str_radix(hex, 16).ok().map(ImageId)
     }
 }
 

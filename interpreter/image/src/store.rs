@@ -2,6 +2,8 @@
 //!
 //! A dataset's images stay on disk, and are read again when they are needed. Others, such as an environment's, are held in memory
 //! until they have been unused for some generations.
+//!
+//! Each call of [`expire`] begins a new generation.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +47,8 @@ enum Source {
     Disk(Reader),
 }
 
-/// Adds a dataset's image under its latest name. Without a `reader`, its bytes stay in memory, unless they are known on disk.
+/// Adds a dataset's image. If the store has it already, `name` replaces its earlier name. With a `reader`, now or from
+/// an earlier call, the bytes are read again on demand; otherwise they stay in memory.
 pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
     add_as(ImageId::of(bytes), bytes, name, reader)
 }

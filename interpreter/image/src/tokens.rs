@@ -2,6 +2,10 @@
 //!
 //! An image's tokens have ids above every vocabulary, so no sampled token is one. The first four of a span spell the image's digest
 //! and its [`View`], so sequences with equal ids have equal images. A part of a span does not identify it.
+//!
+//! A span is the run of tokens for one image or one tile. In each of its ids, bit 30 is set, bit 29 marks the span's
+//! first token, and the lower 29 bits are payload. The first four payloads together form a header of 116 bits: 96 for
+//! the digest, and 20 for the view.
 
 use std::ops::Range;
 
@@ -125,6 +129,7 @@ impl SequenceImages {
         let mut end = 0;
         while let Some(text_tokens) = ids[end..].iter().position(|id| is_image(*id)) {
             let first = end + text_tokens;
+            // The span ends before the next text token, or before the first token of another span.
             end = first + 1 + ids[first + 1..].iter().take_while(|id| *id & (IMAGE | FIRST) == IMAGE).count();
             self.0.push((start + first, ImageSpan::of(&ids[first..end])));
         }

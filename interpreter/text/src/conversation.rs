@@ -234,7 +234,8 @@ impl Conversation {
         self.add_variables(serde_json::from_str::<Map<String, Json>>(options).unwrap_or_default())
     }
 
-    /// A copy with `text` appended to the last message; after sampled messages it becomes a new user message.
+    /// A copy with `text` appended to the last message. If that message has token ids attached, it must not change, so
+    /// `text` becomes a new user message instead.
     pub fn extended(&self, text: &str) -> Conversation {
         let mut messages = self.messages.to_vec();
         let sampled_count = self.sampled.as_ref().map_or(0, |(_, count)| *count);
@@ -248,8 +249,8 @@ impl Conversation {
 
     /// Adds an environment's first observation to a prompt. A prefilled assistant message stays last.
     pub fn with_opening(&self, opening: &str) -> Conversation {
-        match self.messages.split_last().filter(|_| self.sampled.is_none()) {
-            Some((last, earlier)) if last.role() == "assistant" => {
+        match self.messages.split_last() {
+            Some((last, earlier)) if self.sampled.is_none() && last.role() == "assistant" => {
                 self.with(earlier).extended(opening).followed_by(std::slice::from_ref(last))
             }
             _ => self.extended(opening),

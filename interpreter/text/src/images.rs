@@ -1,4 +1,8 @@
 //! Inserts images into the messages of a conversation.
+//!
+//! A slot is a position in a message that expects an image. It is written as `MARKER` (`<image>` in the user's text) or
+//! as `VACANT` (a content part without an image). An image is inserted as its reference, a short string with its
+//! digest. Afterwards, `VACANT` marks a slot that got no image, and `SURPLUS` an image that got no slot.
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
@@ -45,7 +49,7 @@ pub fn insert(chat: &Conversation, images: &Json) -> Conversation {
     chat.with(messages)
 }
 
-/// D329 unless each image of a text has a place, and each place an image.
+/// Fails with D329 if the text has a slot without an image, or an image without a slot.
 pub(crate) fn check_places(text: &str) -> Result<()> {
     if !text.contains(VACANT) && !text.contains(SURPLUS) {
         return Ok(());

@@ -25,7 +25,8 @@ impl MessageFields {
     /// Records the fields and the template variables of a conversation.
     pub fn add(&mut self, chat: &Conversation) {
         for message in chat.messages.iter() {
-            // Every template renders content, except beside a call.
+            // `content` is recorded only for a message with tool calls: those are the only messages whose content
+            // templates omit.
             let has_calls = message.keys().any(|(field, calls)| field == "tool_calls" && calls.get(0).is_some());
             for (field, value) in
                 message.keys().filter(|(field, _)| *field != "role" && (has_calls || *field != "content"))
@@ -73,14 +74,16 @@ impl MessageFields {
 /// Whether something is lost unless the template reads a field.
 fn needs_template(role: &str, field: &str, value: &Json) -> bool {
     if field == "weight" {
-        // The loss mask has only 0 and 1, and 1 only for answers.
+        // The loss mask, not the template, implements a weight of 0, and a weight of 1 on an answer. It cannot express
+        // others.
         let weight = value.as_f64().or(value.as_bool().map(f64::from));
         return weight != Some(0.0) && !(weight == Some(1.0) && role == "assistant");
     }
     *value != "" && !value.as_array().is_some_and(Vec::is_empty) && !HARMLESS.contains(&(role, field))
 }
 
-/// Whether a field matters to the text of a short conversation around its message; `None` if the template refuses that.
+/// Whether the template reads `field`. The message is rendered in a short made-up conversation as it is, without the
+/// field, and with another value, and the texts are compared. `None` if the template refuses the unchanged message.
 fn changes_text(tokenizer: &Tokenizer, message: &Message, field: &str) -> Option<bool> {
     let render = |message: Message| {
         let question = Message::new("user", "What is said?");

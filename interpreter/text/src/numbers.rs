@@ -50,8 +50,9 @@ impl NumberMatch {
         let first = from + text[from..].find(|c: char| c.is_ascii_digit())?;
         let before = &text[from..first];
 
-        // `.5`, but not the end of `v1.5` or of `no.5`.
-        let before_point = before.strip_suffix('.').filter(|_| !is_joined(&text[..first - 1]));
+        // The point begins the number in `.5`, but not in `v1.5` or `no.5`.
+        let has_leading_point = before.ends_with('.') && !is_joined(&text[..first - 1]);
+        let before_point = if has_leading_point { before.strip_suffix('.') } else { None };
         let (start, is_negative) = sign(text, from, from + before_point.unwrap_or(before).len());
         let (mut magnitude, mut end) = match before_point {
             Some(_) => fraction(text, first - 1),
@@ -59,8 +60,8 @@ impl NumberMatch {
         };
 
         let is_date = before.ends_with('/') && text[..first - 1].ends_with(|c: char| c.is_ascii_digit());
-        if let Some((part, after)) = parse_denominator(text, end).filter(|_| !is_date) {
-            (magnitude, end) = (magnitude.map(|magnitude| magnitude / part), after);
+        if !is_date && let Some((denominator, after)) = parse_denominator(text, end) {
+            (magnitude, end) = (magnitude.map(|magnitude| magnitude / denominator), after);
         } else if let Some((part, after)) = rest_of_mixed(text, first, end) {
             (magnitude, end) = (magnitude.map(|magnitude| magnitude + part), after);
         }
@@ -83,7 +84,7 @@ fn sign(text: &str, from: usize, digits: usize) -> (usize, bool) {
             continue;
         };
         let rest = &prefix[..prefix.len() - sign.len_utf8()];
-        let currency = without_currency(rest).filter(|_| !currency_follows);
+        let currency = if currency_follows { None } else { without_currency(rest) };
         // In `5€–10€` the currency belongs to the previous number.
         let left = currency.unwrap_or(rest);
         if !is_joined(&text[..from + left.len()]) && !left.ends_with(MINUS) {
@@ -105,7 +106,7 @@ fn is_currency(c: char) -> bool {
     matches!(c, '$' | '¢' | '£' | '¥' | '₿' | '\u{20a0}'..='\u{20c0}' | '＄' | '￡' | '￥')
 }
 
-/// Whether a sign or a point after this text belongs to it.
+/// Whether `before` ends with a word or an operand, so that a sign or a point directly after it cannot begin a number.
 fn is_joined(before: &str) -> bool {
     let last = before.chars().next_back();
     last.is_some_and(|c| c.is_alphanumeric() || matches!(c, ')' | ']' | '}' | '.' | '%' | '°'))

@@ -2,8 +2,10 @@
 
 use crate::Message;
 
-/// The common prefix of two texts, without the last character of the shorter one and without a space before the first difference:
-/// tokenizers merge that space with the next word.
+/// The common prefix of two texts: `The sky is` for `The sky is blue` and `The sky is green`.
+///
+/// The space before the first difference is left out, because tokenizers merge it with the next word. If one text is a
+/// prefix of the other, its last character is left out, so that both responses are non-empty.
 pub fn common_text<'a>(a: &'a str, b: &str) -> &'a str {
     let mut end = 0;
     for ((at, x), y) in a.char_indices().zip(b.chars()) {

@@ -2,7 +2,10 @@
 
 use rlhf_graph::{Forward, ForwardOutput, Graph, NodeKind, RolloutId, Selection};
 
-/// Whether a call's model tokenizes the conversation itself. A step of `split` is no whole message, so it keeps its tokens.
+/// Whether a call scores text, which its model tokenizes itself, instead of the rollout's tokens.
+///
+/// This holds for every `score`, except on a rollout that `split` has divided into steps: a step is only a part of a
+/// message.
 pub fn reads_text(graph: &Graph, forward: &Forward) -> bool {
     forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Score) && !has_steps(graph, forward.rollout)
 }

@@ -21,8 +21,11 @@ static KNOWN: LazyLock<RwLock<BTreeMap<Secret, Certainty>>> = LazyLock::new(|| {
         let is_path = value.starts_with(['/', '.', '~']);
         let is_whole_secret = is_secret_value(&name.to_string_lossy(), value.trim()) && is_distinct(&value) && !is_path;
 
-        let secrets = recognized_in(&value).chain(is_whole_secret.then_some(value.trim()));
-        known.extend(secrets.flat_map(spellings).map(|spelling| (spelling, Certainty::Certain)));
+        let mut secrets = Vec::from_iter(recognized_in(&value));
+        if is_whole_secret {
+            secrets.push(value.trim());
+        }
+        known.extend(secrets.into_iter().flat_map(spellings).map(|spelling| (spelling, Certainty::Certain)));
     }
     known.into()
 });
@@ -34,7 +37,7 @@ pub(super) enum Certainty {
     Certain,
 }
 
-/// Learns the secrets that a text shows by itself, such as the source of a program.
+/// Records the secrets that can be recognized in a text by their surroundings, as in `password=…` or in a URL.
 pub fn learn(text: &str) {
     for secret in recognized_in(text) {
         insert(secret, Certainty::Certain);
@@ -108,7 +111,8 @@ pub(super) fn is_distinct(value: &str) -> bool {
     value.trim().len() >= MIN_KEY_BYTES && !is_placeholder(value)
 }
 
-/// The secrets that a text shows, apart from those that are common words elsewhere.
+/// The secrets that are recognized in a text. For `user:password`, each half is returned too. Short values and
+/// placeholders are left out, since masking them everywhere would hide ordinary words.
 fn recognized_in(text: &str) -> impl Iterator<Item = &str> {
     let secrets = recognize::find(text).into_iter().map(|range| &text[range]);
     secrets.flat_map(|secret| secret.splitn(2, ':').chain([secret])).filter(|secret| is_distinct(secret))

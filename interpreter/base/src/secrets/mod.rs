@@ -2,6 +2,9 @@
 //!
 //! A secret is declared by the type of a param, or recognized by its surroundings. The process then knows its value, and finds it
 //! in any other text too, since reward code may print it.
+//!
+//! Masking replaces a secret with `***`. Sealing encrypts it in place, so that a resumed run can recover it. A secret
+//! is "recognized" by the text around it, as in `password=…`, and "known" once the process has recorded its value.
 
 mod known;
 mod program;
@@ -50,7 +53,8 @@ pub fn mask_diagnostic(diagnostic: &mut Diagnostic) {
     }
 }
 
-/// Masks the known values alone in a line of JSON. Data and responses may well look like secrets.
+/// Masks the known secrets in a line of JSON. Nothing is recognized by its surroundings here, since datasets and
+/// responses often contain harmless text such as `password=…`.
 pub fn mask_known_in_json(line: &str) -> String {
     if known::occurs_in(line)
         && let Ok(value) = serde_json::from_str(line)
@@ -76,7 +80,8 @@ pub fn without_credentials(text: &str) -> String {
     mask(&replace_ranges(&text, recognize::urls(&text).collect(), strip_url))
 }
 
-/// Whether two values of a param differ at most in what is surely a credential, or in a secret that cannot be unsealed.
+/// Whether the `stored` and the newly `given` value of a param are equal apart from credentials. A stored secret that
+/// could not be unsealed matches any secret in its place.
 pub fn is_same_setting(param: &Param, stored: &str, given: &str) -> bool {
     let is_credential = match param.secrecy() {
         Secrecy::Secret => true,

@@ -1,4 +1,6 @@
 //! The secrets of a program: declared by the types of its params, or guessed from the names of params and arguments.
+//!
+//! To "learn" a secret is to record its value for the process, so that it is masked wherever it appears later.
 
 use rlhf_graph::{Const, Graph, Param, Reward, Secrecy};
 
@@ -80,11 +82,15 @@ pub fn learn_param(name: &str, value: &str) {
     }
 }
 
-/// Treats as secrets the alternatives of choices that an earlier version sealed in `stored_text`, with a key that is not here.
-/// `--continue` then replaces them like any other secret, instead of finding the program changed.
+/// Keeps the runs of earlier versions resumable. Those mistook some alternatives of a choice, as in `param
+/// token_average: "token-mean" | "seq-mean"`, for secrets, and encrypted them in the stored program.
+///
+/// An alternative that is still sealed in `stored_text` could not be decrypted with this key. It is learned as a
+/// secret, so that `--continue` replaces it like any other, instead of finding the program changed.
 pub fn learn_sealed_choices(params: &[Param], stored_text: &str) {
     for param in params {
         let Some((_, stored_type)) = stored_text.split_once(&format!("param {}:", param.name)) else { continue };
+        // Every second piece between quotes is the content of a string literal.
         let stored_alternatives = stored_type.split('"').skip(1).step_by(2);
         for (alternative, stored) in param.alternatives().zip(stored_alternatives) {
             if is_sealed(stored) {

@@ -35,10 +35,12 @@ pub(super) fn remove(name: &str) {
     PARAMS.write().unwrap_or_else(PoisonError::into_inner).remove(name);
 }
 
-/// Whether `name=value` shows the value of a public param. It may be passed on under another name, unless that is like `password`.
+/// Whether `name=value` shows the value of a public param, and so needs no masking. The value is also public under a
+/// different name, unless that name always denotes a secret, as `password` does.
 pub(super) fn contains(name: &str, value: &str) -> bool {
     let is_own_value = read().get(name).is_some_and(|values| values.match_start_of(value));
-    // In `"bearer" | "password" = "bearer"`, the last alternative stands where a name would.
+    // The declaration `"bearer" | "password" = "bearer"` looks like an assignment to `password`, but both are
+    // alternatives of one choice.
     let is_default = read().values().any(|values| values.texts.contains(name) && values.texts.contains(value));
     is_own_value || is_default || !is_unambiguous(name) && contains_text(value)
 }
@@ -60,7 +62,8 @@ impl PublicValues {
             return first_part.parse::<f64>().is_ok();
         }
 
-        // A folder's name has `_` for special characters, and a value in a message ends at its first space.
+        // Compare loosely, by whole leading words. A sweep's folder names replace special characters with `_`, and a
+        // value that was found in a message is cut off at its first space.
         let normalize = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + "_";
         self.texts.contains(text)
             || !first_part.is_empty()

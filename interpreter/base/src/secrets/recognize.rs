@@ -58,7 +58,9 @@ pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
     }
 
     let is_qualifier = |word: &str| QUALIFIERS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
-    is_secret_name(name) && !name.rsplit(['_', '-']).nth(1).is_some_and(is_qualifier) && looks_like_a_key(value)
+    // Names such as `answer_key` and `eos_token` denote no secret.
+    let second_last_word = name.rsplit(['_', '-']).nth(1);
+    is_secret_name(name) && !second_last_word.is_some_and(is_qualifier) && looks_like_a_key(value)
 }
 
 /// Whether a name denotes a secret, whatever its value looks like.
@@ -84,7 +86,8 @@ pub(super) fn looks_like_a_key(value: &str) -> bool {
         && !value.chars().all(|c| c.is_ascii_lowercase() || "_.".contains(c))
 }
 
-/// The secrets that a text shows by itself, in no order.
+/// The byte ranges of the secrets in a text, in no particular order: credentials in URLs, and values that follow a name
+/// such as `api_key`.
 pub(super) fn find(text: &str) -> Vec<Range<usize>> {
     let credentials = urls(text).filter_map(|url| {
         let credential = url_credential(&text[url.clone()])?;
@@ -102,7 +105,8 @@ pub(super) fn find(text: &str) -> Vec<Range<usize>> {
     credentials.chain(named_values).filter(|range| !range.is_empty()).collect()
 }
 
-/// The password of a URL without its scheme, or all before the `@` if a token stands in place of the user.
+/// The byte range of the credential in a URL, given without its scheme. In `user:password@host` it is the password. If
+/// the user name itself looks like a token, it is everything before the `@`.
 fn url_credential(url: &str) -> Option<Range<usize>> {
     let user = user_info(url)?;
     let is_token = |name: &str| name.len() >= 2 * MIN_KEY_BYTES || name == user && looks_like_a_key(name);
@@ -119,20 +123,25 @@ pub(super) fn urls(text: &str) -> impl Iterator<Item = Range<usize>> {
     text.match_indices("://").filter_map(move |(at, mark)| {
         let start = at + mark.len();
         let rest = head(&text[start..]);
-        (at >= end).then(|| {
-            end = start + rest.find(|c: char| c.is_whitespace() || "\"`".contains(c)).unwrap_or(rest.len());
-            // Further URLs may follow in a list.
-            if let Some(next) = text[start..end].find("://") {
-                end = start + text[start..start + next].trim_end_matches(char::is_alphanumeric).len();
-            }
-            start..end
-        })
+        let is_within_previous_url = at < end;
+        if is_within_previous_url {
+            return None;
+        }
+
+        end = start + rest.find(|c: char| c.is_whitespace() || "\"`".contains(c)).unwrap_or(rest.len());
+        // Further URLs may follow in a list.
+        if let Some(next) = text[start..end].find("://") {
+            end = start + text[start..start + next].trim_end_matches(char::is_alphanumeric).len();
+        }
+        Some(start..end)
     })
 }
 
 /// The part of a URL before its `@`. People leave `/`, `#` and `@` in passwords unescaped.
 pub(super) fn user_info(url: &str) -> Option<&str> {
     let authority = url.split(['/', '?', '#']).next()?;
+    // In `user:pa/ss@host`, the authority seems to be `user:pa`. An invalid port shows that it was cut off within a
+    // password.
     let is_truncated = !authority.contains('@')
         && authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err() && !port.ends_with(']'));
 
@@ -145,6 +154,9 @@ pub(super) fn user_info(url: &str) -> Option<&str> {
 }
 
 /// The secret in `rest` of `name=VALUE`, `name: "VALUE"`, `param name: text = "VALUE"`, `--name VALUE` or `Bearer VALUE`.
+///
+/// `before` is the text before the name, and `rest` begins at the separator after it. The returned range is relative to
+/// `rest`.
 fn named_value(before: &str, name: &str, rest: &str) -> Option<Range<usize>> {
     let is_in_query = before.ends_with(['?', '&']) && rest.starts_with('=');
     let is_bearer = name == "Bearer";
@@ -157,7 +169,8 @@ fn named_value(before: &str, name: &str, rest: &str) -> Option<Range<usize>> {
 
     let assigned = rest.strip_prefix(": text").unwrap_or(rest).trim_start_matches(' ').strip_prefix(['=', ':']);
     let is_flag = is_bearer || is_login || name.starts_with("--");
-    let after = assigned.or(is_flag.then_some(rest))?.trim_start_matches(' ');
+    let after = if is_flag { assigned.unwrap_or(rest) } else { assigned? };
+    let after = after.trim_start_matches(' ');
     let (is_quoted, value) = match after.chars().next()? {
         quote @ ('"' | '\'') if !is_in_query => (true, quoted(&after[1..], quote)),
         _ if is_flag || rest.strip_prefix('=') == Some(after) => {

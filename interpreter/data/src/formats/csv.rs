@@ -61,8 +61,8 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
 
         let cells: Vec<&str> = record.iter().skip(usize::from(dialect.has_index_column)).collect();
         let line = record.position().map(|p| p.line() as usize);
-        let extra = cells.get(names.len()..);
-        if extra.is_none_or(|extra| extra.iter().any(|cell| !cell.is_empty())) {
+        let has_extra_values = cells.iter().skip(names.len()).any(|cell| !cell.is_empty());
+        if cells.len() < names.len() || has_extra_values {
             return Err(wrong_cell_count(data, line.unwrap_or(1), cells.len(), names.len()));
         }
 
@@ -76,7 +76,8 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
     if count == 0 && !complete { Err(jsonl::no_whole_row(data)) } else { Ok(complete) }
 }
 
-/// The trimmed column names.
+/// The column names, trimmed, and in the program's spelling where it declares them. Fails if a column that may be read
+/// occurs twice.
 fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadError>> {
     let names = Vec::from_iter(record.iter().map(|name| name.trim().to_string()));
     let spelling = |(header, trimmed): (&str, &String)| match headers::declared_spelling(data, header) {
@@ -105,8 +106,10 @@ fn object(data: &Data, dialect: &Dialect, names: &[String], cells: &[&str]) -> M
         columns.any(|c| matches!(c.elem, Elem::Float | Elem::Int))
     };
     let cells = names.iter().zip(cells).map(|(name, cell)| {
-        let decimal = dialect.decimal(cell).filter(|_| is_numeric(name));
-        let cell = decimal.unwrap_or_else(|| cell.to_string());
+        let cell = match dialect.decimal(cell) {
+            Some(decimal) if is_numeric(name) => decimal,
+            _ => cell.to_string(),
+        };
         (name.clone(), Json::String(cell))
     });
     cells.collect()

@@ -60,12 +60,12 @@ impl Dialect {
     /// Converts a decimal comma, common with other separators, to a point. A comma before three digits may be a thousands
     /// separator, and is left alone.
     pub(crate) fn decimal(&self, cell: &str) -> Option<String> {
-        let (whole, fraction) = cell.trim().split_once(',')?;
+        let (integer_part, fraction) = cell.trim().split_once(',')?;
         let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let whole_digits = whole.trim_start_matches(['-', '+']);
-        let may_be_thousands = fraction.len() == 3 && whole_digits.len() <= 3 && whole_digits != "0";
-        let is_decimal = is_digits(whole_digits) && is_digits(fraction) && !may_be_thousands;
-        (self.separator != b',' && is_decimal).then(|| format!("{whole}.{fraction}"))
+        let integer_digits = integer_part.trim_start_matches(['-', '+']);
+        let may_be_thousands = fraction.len() == 3 && integer_digits.len() <= 3 && integer_digits != "0";
+        let is_decimal = is_digits(integer_digits) && is_digits(fraction) && !may_be_thousands;
+        (self.separator != b',' && is_decimal).then(|| format!("{integer_part}.{fraction}"))
     }
 }
 
@@ -105,7 +105,8 @@ fn find_header(data: &Data, records: &[ByteRecord]) -> Option<(usize, HeaderScor
     let mut best_index = 0;
     let mut best_count = count_declared(records.first()?);
     for (index, record) in records.iter().enumerate().skip(1) {
-        // One declared name may occur in any row; rows above a header have a single cell.
+        // A data row may contain one declared name by chance. So a single name counts only if this row has several
+        // cells and all rows above look like a title, with at most one cell each.
         let is_plausible = |count: usize| {
             count > 1 || filled_cells(record) > 1 && records[..index].iter().all(|earlier| filled_cells(earlier) <= 1)
         };
@@ -136,8 +137,8 @@ fn is_spaced(names: &ByteRecord) -> bool {
     names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(b" "))
 }
 
-/// Whether a quoted cell continues after a backslash and a quote: a closing quote is followed by no text, and a standard escaped
-/// quote by another quote.
+/// Whether quotes are escaped with a backslash, as in `"say \"hi\""`. The sign is a letter or digit directly after `\"`
+/// in a quoted cell. In standard CSV, that quote would have closed the cell.
 fn has_backslash_escapes(start: &[u8]) -> bool {
     static CELL: LazyLock<Regex> = LazyLock::new(|| {
         let pattern = r#"(?m)(?:^|[,;|\t]) *"[^"]*\\"\w"#;

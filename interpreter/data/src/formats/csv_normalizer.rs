@@ -54,7 +54,9 @@ impl<R: Read> Normalizer<R> {
 
     fn push(&mut self, byte: u8) {
         if self.escaped && self.state == CellState::Quoted {
-            if std::mem::take(&mut self.after_backslash) {
+            if self.after_backslash {
+                self.after_backslash = false;
+                // `\"` becomes `""`. Any other escape stays as it is.
                 self.output.push(if byte == b'"' { b'"' } else { b'\\' });
                 self.output.push(byte);
                 return;

@@ -39,6 +39,7 @@ pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
     let first = object::without_non_finite(&first);
     Ok(match serde_json::from_str::<IgnoredAny>(&first) {
         Ok(_) if next_line(&mut file)?.is_some() => true,
+        // The file has only this line, which may be one row or an object that holds a whole table.
         Ok(_) => matches!(layout(data, &first), Ok(Layout::Row) | Err(_)),
         // The object spans several lines, unless this line exceeds the limit.
         Err(e) if e.is_eof() => data.format == DataFormat::Jsonl && first.len() as u64 + 2 > MAX_ROW_BYTES,
@@ -158,8 +159,8 @@ impl RowReader<'_> {
         Ok(())
     }
 
-    /// Reads the items of a list that starts at byte `at` of the file's text `whole`.
-    fn read_list(&mut self, list: &str, at: usize, whole: &str) -> Result<(), Stop> {
+    /// Reads the items of a list that starts at byte `at` of the file's text `file_text`.
+    fn read_list(&mut self, list: &str, at: usize, file_text: &str) -> Result<(), Stop> {
         let mut rows = Entries::of(list);
         while let Some(row) = rows.next() {
             let (_, row) = row.map_err(|error| SyntaxError { at: at + error.at, ..error })?;
@@ -171,7 +172,7 @@ impl RowReader<'_> {
             Ok(())
         } else {
             Err(Stop::SyntaxError(SyntaxError {
-                at: whole.len() - rest.trim_start().len(),
+                at: file_text.len() - rest.trim_start().len(),
                 reason: "trailing characters".into(),
                 is_eof: false,
             }))
@@ -195,12 +196,12 @@ impl RowReader<'_> {
     }
 
     /// Reads the rows of a single object.
-    fn read_single_object(&mut self, object: &str, whole: &str) -> Result<(), Stop> {
+    fn read_single_object(&mut self, object: &str, file_text: &str) -> Result<(), Stop> {
         match layout(self.data, object)? {
             Layout::Row => self.read_row(object, 0),
             Layout::List(list) => {
-                let at = whole.find(list).unwrap_or_default();
-                self.read_list(list, at, &whole[..at + list.len()])
+                let at = file_text.find(list).unwrap_or_default();
+                self.read_list(list, at, &file_text[..at + list.len()])
             }
             Layout::Lists(names) => {
                 let path = &self.data.path;

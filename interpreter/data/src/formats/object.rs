@@ -16,12 +16,19 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
     // Big integers are kept exact if Python may get the row's values.
     let is_exact = data.has_python_reward || data.columns.iter().any(|c| c.elem.is_json());
     let parse = |text: &str| -> serde_json::Result<Json> {
-        let wrapped = is_exact.then(|| big_integers::wrap(text)).filter(|wrapped| wrapped != text);
-        // Errors refer to the original text.
-        let exact = wrapped.and_then(|wrapped| serde_json::from_str(&wrapped).ok());
-        exact.map_or_else(|| serde_json::from_str(text), Ok)
+        if is_exact {
+            let wrapped = big_integers::wrap(text);
+            if wrapped != text
+                && let Ok(row) = serde_json::from_str::<Json>(&wrapped)
+            {
+                return Ok(row);
+            }
+        }
+        // After an error, parse the original text too, so that the reported position is that of the file.
+        serde_json::from_str(text)
     };
 
+    // If the text does not parse, retry without Python's `NaN` and `Infinity`.
     let (mut row, text) = match parse(text) {
         Ok(row) => (row, Cow::Borrowed(text)),
         Err(error) => match without_non_finite(text) {

@@ -45,11 +45,15 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     let paths: Vec<&str> = data.columns.iter().map(|c| c.source.as_str()).collect();
     let (present_paths, missing_paths): (Vec<&str>, Vec<&str>) = paths.iter().partition(|path| reaches(fields, path));
 
+    // Choose the columns to decode: those that are declared or read implicitly, those that a form such as Alpaca may
+    // use, and those that differ from a declared name only in case or spaces.
     let mut read_paths = [&paths[..], implicit_columns(data), for_rewards(data)].concat();
     let is_read_by_form = if missing_paths.is_empty() { forms::may_read_beside_declared } else { forms::may_read };
     read_paths.extend(fields.iter().map(|field| field.name()).filter(|name| {
         is_read_by_form(data, name) || declared_spelling(data, name).is_some_and(|declared| declared != *name)
     }));
+    // If rewards may ask for any column, decode the others too, except media. An image folder's metadata is decoded in
+    // full.
     let media = parquet_media::stand_ins(&reader, &read_paths);
     read_paths.extend(fields.iter().map(|field| field.name()).filter(|name| {
         let is_for_rewards = data.options.reads_all_columns && !(is_media_column(name) && media.contains_key(*name));
@@ -96,7 +100,13 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
 
     if projected.is_empty() {
         let rows = reader.metadata().file_metadata().num_rows();
-        return Ok(!(0..rows).any(|_| emit_row(Map::new())));
+        for _ in 0..rows {
+            let is_full = emit_row(Map::new());
+            if is_full {
+                return Ok(false);
+            }
+        }
+        return Ok(true);
     }
 
     let projection = Type::group_type_builder(schema.name()).with_fields(projected);
@@ -109,7 +119,8 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     };
     while let Some(row) = rows.next() {
         let cells = row.map_err(|e| read_error(data, &e))?.into_columns().into_iter();
-        if emit_row(cells.map(cell).collect()) {
+        let is_full = emit_row(cells.map(cell).collect());
+        if is_full {
             return Ok(rows.next().is_none());
         }
     }
@@ -127,7 +138,8 @@ fn json_fields(data: &Data, schema: &SchemaDescriptor) -> Vec<Vec<String>> {
     paths.filter(|path| !is_text(&path.join("."))).collect()
 }
 
-/// Parses the JSON strings at a schema path, in which a list takes two components.
+/// Parses the JSON strings at `path` within a cell. In a Parquet path, each list adds two components, such as
+/// `list.element`.
 fn decode_json(cell: &mut Json, path: &[String]) {
     match (cell, path) {
         (Json::Array(items), [_, _, rest @ ..]) => {

@@ -1,4 +1,7 @@
 //! Finds the columns of a Parquet file that hold media, without decoding them.
+//!
+//! Each row gets a small stand-in cell for such a column, so that the check for unread media (D326) sees it. A leaf is
+//! a column of primitive values; a nested column has several leaves.
 
 use parquet::column::reader::ColumnReader;
 use parquet::errors::Result;
@@ -37,11 +40,15 @@ fn stand_in(file: &dyn FileReader, leaf_index: usize) -> Result<Option<Json>> {
     let schema = file.metadata().file_metadata().schema_descr();
     let leaf = schema.column(leaf_index);
     let name = &leaf.path().parts()[0];
-    let has_type = leaf.logical_type_ref() != Some(&parquet::basic::LogicalType::Unknown);
+    let is_null_type = leaf.logical_type_ref() == Some(&parquet::basic::LogicalType::Unknown);
+    if is_null_type {
+        return Ok(None);
+    }
+
     let first_group = file.metadata().row_groups().iter().map(|group| group.column(leaf_index)).position(|chunk| {
         chunk.statistics().and_then(|statistics| statistics.null_count_opt()) != Some(chunk.num_values() as u64)
     });
-    let Some(group) = first_group.filter(|_| has_type) else { return Ok(None) };
+    let Some(group) = first_group else { return Ok(None) };
     if is_in_media_feature(schema, &leaf) {
         return Ok(Some(UNDECODED.into()));
     }
@@ -49,7 +56,8 @@ fn stand_in(file: &dyn FileReader, leaf_index: usize) -> Result<Option<Json>> {
     let ColumnReader::ByteArrayColumnReader(mut column) = file.get_row_group(group)?.get_column_reader(leaf_index)?
     else {
         // Only its name tells a list of pixels or sound samples from other numbers.
-        return Ok((is_media_column(name) && leaf.max_rep_level() > 0).then(|| UNDECODED.into()));
+        let is_list = leaf.max_rep_level() > 0;
+        return Ok((is_media_column(name) && is_list).then(|| UNDECODED.into()));
     };
     let mut values = vec![];
     while values.is_empty() {
@@ -60,9 +68,11 @@ fn stand_in(file: &dyn FileReader, leaf_index: usize) -> Result<Option<Json>> {
     }
 
     Ok(values.iter().find_map(|value| {
-        let is_image = Format::of(value.data()).is_some();
-        let Some(text) = value.as_utf8().ok().filter(|_| !is_image).map(Json::from) else {
-            return (is_image || is_media_column(name)).then(|| UNDECODED.into());
+        if Format::of(value.data()).is_some() {
+            return Some(Json::from(UNDECODED));
+        }
+        let Ok(text) = value.as_utf8().map(Json::from) else {
+            return is_media_column(name).then(|| UNDECODED.into());
         };
         match media_value::find(&text) {
             Some(MediaValue::File(file)) => Some(file.into()),

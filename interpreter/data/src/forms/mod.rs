@@ -2,6 +2,9 @@
 //! [`table`] lists the source forms, such as Alpaca and ShareGPT.
 //!
 //! The normal form stores a conversation as a list of messages, and a text as a single message without a list.
+//!
+//! An addition is a column that is added to the prompt: a system message, an input or a history. A leading column is
+//! one by which a form is recognized, such as `instruction` for Alpaca.
 
 mod reader;
 mod table;
@@ -32,6 +35,7 @@ pub(crate) fn normalize(data: &Data, row: &mut Map<String, Json>, reading: &mut 
     let Some(prompt) = column(data, "prompt") else { return };
 
     let cells = FormReader::new(data, prompt, row, reading).read();
+    // Skip the cells that the row already has under the same name, to avoid copying them.
     let changed = cells.into_iter().filter_map(|(name, cell)| match cell {
         Cow::Borrowed(cell) if row.get(name).is_some_and(|original| std::ptr::eq(original, cell)) => None,
         cell => Some((name.to_string(), cell.into_owned())),
@@ -113,7 +117,8 @@ pub(crate) fn image_columns(data: &Data) -> &'static [&'static str] {
     if source(data, "prompt").is_some() && !has_declared_images { &IMAGES } else { &[] }
 }
 
-/// The file's names of the prompt column and the response column that `column` is paired in; `None` if it is neither.
+/// The names in the file of the `[prompt, response]` pair to which `column` belongs. A response is paired with the
+/// prompt, and the prompt with the first declared response. `None` if `column` is neither.
 pub(crate) fn exchange<'d>(data: &'d Data, column: &str) -> Option<[Option<&'d str>; 2]> {
     let [prompt, responses @ ..] = NORMAL.map(|name| source(data, name));
     let is_prompt = prompt == Some(column);

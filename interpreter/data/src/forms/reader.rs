@@ -1,4 +1,9 @@
 //! Finds the form of one row, and makes the cells of the normal form from it.
+//!
+//! A form is a known layout, such as Alpaca's `instruction`, `input` and `output`. The normal form is a `prompt`, with
+//! a `completion` or with `chosen` and `rejected`. The reader first tries the `split_` methods, for rows in which one
+//! cell holds both the prompt and a response, and otherwise calls `read_separate`. A column is mapped if a setting such
+//! as `demos.prompt=question` names its source.
 
 use std::borrow::Cow;
 
@@ -99,7 +104,7 @@ impl<'r> FormReader<'r> {
         let is_only_form = || self.forms().count() == 1 && self.declared(self.prompt).is_none();
         let is_candidate = |(_, cell): &(&Form, Cell)| !is_blank(cell.value) || is_only_form();
         let Some((form, cell)) = self.forms().filter(is_candidate).find(holds_whole_example) else { return Ok(false) };
-        let separate_answer = self.find(COMPLETIONS).next().filter(|_| declared.is_none());
+        let separate_answer = if declared.is_none() { self.find(COMPLETIONS).next() } else { None };
 
         if form.layout == Layout::Document {
             let text = self.take(cell);
@@ -116,6 +121,8 @@ impl<'r> FormReader<'r> {
         }
 
         self.reading.form = Some(form.name);
+        // A row that was read as plain text may also have an answer column. Tell the user which setting would train on
+        // that.
         let other = self.forms().find(|(other, _)| !matches!(other.layout, Layout::Conversation | Layout::Document));
         if let Some(answer) = separate_answer
             && form.layout == Layout::Document
@@ -171,18 +178,19 @@ impl<'r> FormReader<'r> {
         Ok(true)
     }
 
-    /// Splits a conversation before its first answer. A label judges the last answer alone, so then that is the completion.
+    /// Splits a conversation into prompt and completion, before its first answer. If the dataset has a `label`, the
+    /// completion is only the last answer, since the label refers to that one.
     fn put_conversation(&mut self, completion: &'r Column, mut messages: Vec<Message>) {
         let last_answer = messages.iter().rposition(|message| message.role() == "assistant");
-        let start = match last_answer.filter(|_| self.label.is_some()) {
-            Some(last) => {
+        let start = match last_answer {
+            Some(last) if self.label.is_some() => {
                 if last + 1 < messages.len() {
                     self.reading.ignore("the messages after the last answer");
                 }
                 messages.truncate(last + 1);
                 last
             }
-            None => prefix::opening(&messages).len(),
+            _ => prefix::opening(&messages).len(),
         };
 
         let answers = messages.split_off(start);
@@ -304,7 +312,8 @@ impl<'r> FormReader<'r> {
                 }
 
                 self.put_chat_prompt(history, prompt);
-                // In TRL's forms a text ends with its end token. Elsewhere it stands for a message.
+                // Under TRL's own column names, a text response stays plain text. In any other form it becomes an
+                // assistant message.
                 if !has_trl_names {
                     role = "assistant";
                 }
@@ -508,7 +517,8 @@ impl<'r> FormReader<'r> {
         }
     }
 
-    /// The column of this name, if a setting has mapped it. A declaration's `from` means that column alone.
+    /// The column `name`, if a setting has chosen its source. Such a column is recognized by its span, which lies in a
+    /// different text than the dataset's declaration. A `from` within the declaration does not count.
     fn mapped(&self, name: &str) -> Option<&'r Column> {
         self.data.columns.iter().find(|column| column.name == name && column.span.file != self.data.span.file)
     }
@@ -570,10 +580,12 @@ impl<'r> FormReader<'r> {
                     .or_else(|| Some(self.forms().next()?.1))
                     .is_none_or(|prompt| messages_in_text(prompt.value).is_some())
         };
-        let messages = messages_in_text(cell.value).filter(|_| stores_messages_as_text());
-        messages
-            .or_else(|| coerce::cast(Elem::Text, cell.value, &|| None))
-            .map_or(Cow::Borrowed(cell.value), Cow::Owned)
+        if let Some(messages) = messages_in_text(cell.value)
+            && stores_messages_as_text()
+        {
+            return Cow::Owned(messages);
+        }
+        coerce::cast(Elem::Text, cell.value, &|| None).map_or(Cow::Borrowed(cell.value), Cow::Owned)
     }
 }
 

@@ -68,7 +68,8 @@ fn front_matter(text: &str) -> Option<&str> {
 fn described(document: &Yaml) -> Option<String> {
     let info = document.get("dataset_info")?;
     let only = match info.list() {
-        Some(items) => items.first().filter(|_| items.len() == 1)?,
+        Some([item]) => &**item,
+        Some(_) => return None,
         None => info,
     };
     only.get("config_name").and_then(text)

@@ -26,7 +26,8 @@ pub(crate) struct ConfigFiles<'n> {
     declared: bool,
 }
 
-/// Selects the declared configuration, else the default. A name refers to the card or to a folder.
+/// Selects the configuration that the program asks for with `config:`, or else the default one. The name is looked up
+/// in the dataset card first, and otherwise taken as the name of a folder.
 pub(crate) fn choose<'n>(
     data: &Data,
     files: Vec<File<'n>>,
@@ -150,8 +151,10 @@ impl ConfigFiles<'_> {
         files.map(|file| file.path).collect()
     }
 
-    /// Selects the declared split, else `train` or the only one. Synonyms match too, and so does the name of shards outside `data/`
-    /// if no card declares the splits.
+    /// Selects the split that the program asks for; by default `train`, or the only split.
+    ///
+    /// If no split has the requested name and the card declares none, shards named like `NAME-00000-of-00002` in any
+    /// folder match. Last, a synonym matches, such as `dev` for `validation`.
     pub fn split(&self, data: &Data) -> Result<Split, SelectError> {
         let id = &data.path;
         let names: BTreeSet<&str> = self.splits.iter().map(|s| s.name.as_str()).collect();
@@ -168,11 +171,13 @@ impl ConfigFiles<'_> {
         };
 
         let paths: Vec<&str> = self.files.iter().map(|f| f.inner).collect();
-        let by_shard_name = || splits::of_shards(requested, &paths).filter(|_| !self.declared);
+        let by_shard_name = || if self.declared { None } else { splits::of_shards(requested, &paths) };
         let by_synonym = || {
             let wanted = splits::of_keyword(requested)?;
             let mut synonyms = self.splits.iter().filter(|s| splits::of_keyword(&s.name) == Some(wanted));
-            synonyms.next().filter(|_| synonyms.next().is_none()).cloned()
+            let first = synonyms.next()?;
+            let is_ambiguous = synonyms.next().is_some();
+            if is_ambiguous { None } else { Some(first.clone()) }
         };
 
         let split = by_name(requested).or_else(by_shard_name).or_else(by_synonym);

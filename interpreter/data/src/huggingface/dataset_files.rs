@@ -42,7 +42,8 @@ pub struct SplitFiles {
     pub images: Vec<String>,
     /// The labels of an image folder without tables, each with an image of any split.
     pub classes: BTreeMap<String, String>,
-    /// Tables in another format, except those that are named like a table that is read.
+    /// Tables that are left out because of their format. Likely copies, such as `train.csv` beside `train.parquet`, are
+    /// not listed.
     pub unread: Vec<String>,
 }
 
@@ -71,6 +72,7 @@ pub(crate) fn split_files(data: &Data, names: &[String], text: &dyn Fn(&str) -> 
     // Excel keeps a lock file `~$NAME` beside an open workbook.
     tables.retain(|file| extensions(file.path).next().is_some() && !file.path.contains("~$"));
 
+    // The pattern `**` leaves out hidden files and files such as `dataset_info.json`, which hold no rows.
     let any_file = Pattern::new("**");
     let has_rows = |file: &File| any_file.as_ref().is_ok_and(|pattern| pattern.matches(file.path));
     let is_workbook = |file: &File| format(file.path) == DataFormat::Xlsx;
@@ -188,7 +190,8 @@ fn check_complete(id: &str, split: &Split, matched: &[File], read: &[File]) -> s
     for ((_, count), group) in &groups {
         let present: BTreeSet<usize> = group.iter().map(|(_, s)| s.index).collect();
         // Some datasets number shards from 1.
-        let first = usize::from(!present.contains(&0) && present.contains(count));
+        let is_one_based = !present.contains(&0) && present.contains(count);
+        let first = if is_one_based { 1 } else { 0 };
         let (file, shard) = group[0];
         let gaps = (first..first + count).filter(|i| !present.contains(i));
         let gaps = gaps.map(|i| shard.path(i));

@@ -56,7 +56,8 @@ pub(crate) fn read(data: &Data, root: &Path, sink: &mut dyn Sink) -> Result<bool
     Ok(true)
 }
 
-/// The classes of the images of all splits, each with its last image. None unless several folders are at one depth.
+/// Maps each class, the name of an image's folder, to one example image. The map is empty if there is only one class or
+/// if the images are at different depths, since the folders are then not labels.
 pub(super) fn classes(images: &[&str]) -> BTreeMap<String, String> {
     let depth = |path: &str| path.matches('/').count();
     let mut classes = BTreeMap::new();

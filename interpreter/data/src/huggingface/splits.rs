@@ -119,7 +119,7 @@ impl<'n> Shard<'n> {
         let (head, tail) = path.rsplit_once("-of-")?;
         let (before, index) = head.split_at_checked(head.len().checked_sub(5)?)?;
         let (count, after) = tail.split_at_checked(5)?;
-        let number = |digits: &str| digits.parse().ok().filter(|_| !digits.starts_with('+'));
+        let number = |digits: &str| if digits.starts_with('+') { None } else { digits.parse::<usize>().ok() };
         Some(Shard { before, index: number(index)?, count: number(count)?, after })
     }
 

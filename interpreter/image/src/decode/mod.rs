@@ -1,5 +1,7 @@
 //! Decoding to the pixels that `datasets` and transformers' processors get from Pillow: upright by EXIF, and on white where
-//! transparent. An error continues a sentence about the image.
+//! transparent.
+//!
+//! An error is a phrase such as "is damaged: …", to which the caller prepends the name of the image.
 
 mod gif;
 mod tiff;
@@ -165,12 +167,15 @@ fn bmp_samples(bytes: &[u8]) -> Decoded<Vec<u8>> {
     let has_alpha = decoder.color_type().has_alpha();
     decoder.read_image(&mut samples)?;
 
-    // With 16 bits per pixel, Pillow rounds levels down, and this decoder to the nearest.
+    // A BMP with 16 bits per pixel has 5 or 6 bits per channel. When they are scaled to 8 bits, Pillow rounds down and
+    // this decoder to the nearest. So recover the stored levels, whose maxima the header tells, and scale them again.
     let depth_and_compression = bytes.get(28..34);
     let green_mask = bytes.get(58..60);
     let maxima: [u8; 3] = match (depth_and_compression, green_mask) {
         _ if has_alpha => return Ok(samples),
+        // RGB565.
         (Some([16, 0, 3, 0, 0, 0]), Some([0xe0, 0x07])) => [31, 63, 31],
+        // RGB555.
         (Some([16, 0, 0 | 3, 0, 0, 0]), _) => [31; 3],
         _ => return Ok(samples),
     };
@@ -233,6 +238,14 @@ impl Orientation {
         self.0 >= 5
     }
 
+    fn flips_rows(self) -> bool {
+        matches!(self.0, 3 | 4 | 6 | 7)
+    }
+
+    fn flips_columns(self) -> bool {
+        matches!(self.0, 2 | 3 | 7 | 8)
+    }
+
     fn size(self, stored: Size) -> Size {
         if self.is_transposed() { Size { height: stored.width, width: stored.height } } else { stored }
     }
@@ -249,10 +262,10 @@ impl Orientation {
             if self.is_transposed() {
                 std::mem::swap(&mut row, &mut column);
             }
-            if matches!(self.0, 3 | 4 | 6 | 7) {
+            if self.flips_rows() {
                 row = stored.size.height - 1 - row;
             }
-            if matches!(self.0, 2 | 3 | 7 | 8) {
+            if self.flips_columns() {
                 column = stored.size.width - 1 - column;
             }
             stored.rgb[row * stored.size.width + column]

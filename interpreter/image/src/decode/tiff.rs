@@ -156,8 +156,10 @@ fn unsupported_colors() -> Box<dyn Error> {
     TiffError::UnsupportedError(TiffUnsupportedError::UnknownInterpretation).into()
 }
 
-/// A copy that is marked as grey and has the usual bit order. The crate refuses palettes and ignores `FillOrder`, but it returns
-/// any number of grey channels as they are.
+/// Patches a copy of the file so that the `tiff` crate returns its raw samples.
+///
+/// The crate refuses palettes, but returns any number of grey channels unchanged, so the header is rewritten to say
+/// grey. The crate also ignores `FillOrder`, so reversed bits are put in the usual order here.
 fn as_plain_channels(bytes: &[u8]) -> Decoded<Vec<u8>> {
     let mut header = open(bytes)?;
     let mut copy = bytes.to_vec();
@@ -190,6 +192,7 @@ fn joined_jpegs(bytes: &[u8], size: Size) -> Decoded<Vec<u8>> {
     let chunk = Size { height: chunk_height as usize, width: chunk_width as usize };
     let chunks_per_row = size.width.div_ceil(chunk.width);
     let ranges = chunk_ranges(&mut header)?;
+    // A planar file has separate chunks for each channel, and so more than it takes to cover the image once.
     let is_planar = ranges.len() != chunks_per_row * size.height.div_ceil(chunk.height);
     if is_planar || ![1, 3].contains(&header.colortype()?.num_samples()) {
         return Err(unsupported_colors());

@@ -90,7 +90,10 @@ fn quoted(text: &str) -> String {
 
 /// `repr` of a number: floats have the shortest digits that round-trip, and an exponent if very small or large.
 fn number(value: &Value) -> String {
-    let Some(x) = f64::try_from(value.clone()).ok().filter(|_| !value.is_integer()) else {
+    if value.is_integer() {
+        return value.to_string();
+    }
+    let Ok(x) = f64::try_from(value.clone()) else {
         return value.to_string();
     };
     if !x.is_finite() {

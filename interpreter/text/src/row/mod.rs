@@ -140,6 +140,7 @@ impl<'g> RowCompiler<'g> {
         let mut stack = vec![root];
         while let Some(&current) = stack.last() {
             let expr = self.graph.expr(current);
+            // An alias is another expression with the same value. The two share one node.
             let alias = match expr.op {
                 Op::Value(value) => self.bindings.get(&value),
                 // A selection may keep any row, with its value unchanged.
@@ -262,6 +263,7 @@ impl RowExpr {
             let arg = |i: usize| values[*node.args.get(i)?].0.as_ref();
             let value = self.apply(node, row, &arg);
 
+            // A conversation inherits `has_none` from its operands; for an `if`, only from the branch that was taken.
             let operands = match (&node.kind, arg(0)) {
                 (Kind::Op(Op::Select), Some(Scalar::Bool(true))) => &node.args[1..2],
                 (Kind::Op(Op::Select), _) => &node.args[2..],

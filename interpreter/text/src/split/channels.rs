@@ -1,4 +1,8 @@
 //! The harmony format of gpt-oss, in which a turn is several messages, each with a channel and possibly a recipient.
+//!
+//! A message is `<|start|>assistant<|channel|>final<|message|>Hello<|end|>`. Its header is the part before
+//! `<|message|>`, and its body the part after. The header of a tool call also names the recipient, as in
+//! `to=functions.f`.
 
 use std::ops::Range;
 
@@ -65,6 +69,8 @@ impl ChannelTokens {
             let header = tokenizer.decode_all(&ids[header]);
             let text = || tokenizer.decode(&ids[body.start.max(prefill.len())..body.end]);
             let recipient = word_after(&header, "to=").filter(|name| !["user", "all"].contains(name));
+            // The header's first word is the role. If the role is left out, that word is empty or the `to` of a
+            // recipient.
             let is_assistant = matches!(word_after(&header, ""), Some("assistant" | "to" | ""));
             match (recipient, word_after(&header, CHANNEL)) {
                 _ if !is_assistant => thoughts.push(text()),
@@ -94,12 +100,13 @@ impl ChannelTokens {
         let mut header_end = None;
         // An extra end token closes the last message.
         for (at, &id) in ids.iter().chain([&self.end]).enumerate() {
-            if id == self.start || id == self.end || id == self.channel && header_end.is_some() {
+            let is_channel_in_body = id == self.channel && header_end.is_some();
+            if id == self.start || id == self.end || is_channel_in_body {
                 messages.push(match header_end.take() {
                     Some(end) => ChannelMessage { header: first..end, body: end + 1..at },
                     None => ChannelMessage { header: first..at, body: at..at },
                 });
-                first = at + usize::from(id != self.channel);
+                first = if id == self.channel { at } else { at + 1 };
             } else if id == self.message {
                 header_end.get_or_insert(at);
             }

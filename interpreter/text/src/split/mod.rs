@@ -1,4 +1,7 @@
 //! Splits a sampled turn into its thought, its answer and its tool calls, for everything that reads one of them.
+//!
+//! A thought is the model's reasoning, as in `<think>…</think>`. A header is the template's text that opens a turn,
+//! such as `<|im_start|>assistant`. Some prompts end with `<think>`, so that the turn begins inside a thought.
 
 pub(crate) mod channels;
 pub(crate) mod thoughts;
@@ -46,10 +49,10 @@ pub enum ThoughtMarks {
 impl SplitTurn {
     /// The turn as an assistant message. It has `tool_calls` only if all calls are well formed.
     pub fn message(&self, thoughts: Thoughts) -> Message {
-        let message = match self.inline.as_ref().filter(|_| thoughts == Thoughts::Inline) {
-            Some(text) => Message::new("assistant", text),
-            None if self.thought.is_empty() => Message::new("assistant", &self.answer),
-            None => Message::new("assistant", &self.answer).with("reasoning_content", &*self.thought),
+        let message = match &self.inline {
+            Some(text) if thoughts == Thoughts::Inline => Message::new("assistant", text),
+            _ if self.thought.is_empty() => Message::new("assistant", &self.answer),
+            _ => Message::new("assistant", &self.answer).with("reasoning_content", &*self.thought),
         };
         if are_well_formed(&self.calls) { tool_calls::with_calls(&message, &self.calls) } else { message }
     }
@@ -117,7 +120,8 @@ impl Tokenizer {
         after_header().or_else(|| Some(self.opened_thought(prompt)).filter(|thought| !thought.is_empty()))
     }
 
-    /// Probes how the template marks a thought.
+    /// Finds out how the template marks a thought, by rendering a message with reasoning and splitting it again. If the
+    /// reasoning ends up in the answer, the marks are unknown.
     pub fn thought_marks(&self) -> ThoughtMarks {
         const THOUGHT: &str = "let me see";
         let is_in_answer = || {
@@ -137,7 +141,8 @@ impl Tokenizer {
         }
     }
 
-    /// Whether the turn that `prompt` begins has an open thought. A tag in an earlier message opens none.
+    /// Whether `prompt` leaves the next turn inside a thought. It does if the last tag after the last header is an
+    /// opening tag that either begins the turn or ends the prompt.
     fn turn_start(&self, prompt: &[u32]) -> TurnStart {
         let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id));
         let suffix = self.decode_all(&prompt[header.map_or(0, |at| at + 1)..]);

@@ -43,7 +43,8 @@ pub fn answer_of(text: &str) -> &str {
     final_channel.map_or_else(|| split(text, TurnStart::InAnswer, TurnEnd::Complete).1, |(_, answer)| answer)
 }
 
-/// The answer of a judge. It may quote a response's tags, so only a leading one opens a thought.
+/// The answer of a judge, without the judge's own thought. A judge may quote the tags of the response that it grades,
+/// so an opening tag counts only at the start of the text or directly after an earlier thought.
 pub fn verdict_of(text: &str) -> &str {
     let rest = after_last_thought(text).unwrap_or(text.trim_start());
     if TAG.find(rest).is_some_and(|tag| tag.start() > 0) { rest } else { answer_of(text) }
@@ -84,7 +85,7 @@ pub(crate) fn without_tags(text: &str) -> Cow<'_, str> {
     TAG.replace_all(text, "")
 }
 
-/// Whether a tag stands as a word after others on its line.
+/// Whether a tag is used as a word of a sentence, as in `I write <think> first`.
 pub(super) fn is_in_sentence(text: &str, tag: regex::Match) -> bool {
     let line = text[..tag.start()].rsplit('\n').next().unwrap_or_default();
     !line.trim().is_empty() && text[tag.end()..].starts_with([' ', '`', '"', '\'', '.', ',', ')', '*', '/'])

@@ -1,4 +1,7 @@
 //! Detects the fields of a conversation that a chat template drops (D311).
+//!
+//! The template is probed: a message is rendered with and without a field, and the field counts as dropped if both
+//! texts are equal.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -16,6 +19,9 @@ const FIELDS: [&str; 7] =
     ["content", "tool_calls", "reasoning_content", "thinking", "reasoning", "function_call", "refusal"];
 
 /// Cache from the fields that a message has to those that the template drops.
+///
+/// Two keys that are not fields cache other probes: `tools` and `later calls`. A non-empty value means that these are
+/// dropped.
 pub(super) type DroppedFieldCache = Mutex<HashMap<Vec<&'static str>, Vec<&'static str>>>;
 
 impl Tokenizer {
@@ -51,7 +57,10 @@ impl Tokenizer {
 
     /// D311 if the template does not show the conversation's `tools`.
     pub fn dropped_tools(&self, chat: &Conversation) -> Option<Diagnostic> {
-        chat.variables().find(|(name, _)| *name == "tools")?;
+        if !chat.variables().any(|(name, _)| name == "tools") {
+            return None;
+        }
+
         let lost = self.cached(&["tools"], || {
             let others = chat.variables().filter(|(name, _)| *name != "tools");
             let others = others.map(|(name, json)| (name.clone(), json.clone())).collect();

@@ -1,4 +1,7 @@
 //! EOS tokens: the end of a plain response and of an assistant turn.
+//!
+//! The end of a turn is found by rendering a made-up answer whose content is a sentinel, and reading what the template
+//! writes after it. An "added token" is one from the tokenizer's added vocabulary, such as `<|im_end|>`.
 
 use std::ops::Range;
 
@@ -36,8 +39,11 @@ pub(crate) struct TurnFormat {
 }
 
 impl TurnFormat {
-    /// Probes the template. `stops` are the checkpoint's EOS ids: the first of them after the content ends a turn, else the last
-    /// added token there, else the one that opens the next user message.
+    /// Probes the template. `stops` are the checkpoint's EOS ids.
+    ///
+    /// A turn ends with the first of `stops` that the template writes after an answer. If it writes none of them, the
+    /// turn ends with the last added token there. Failing that too, it ends with the token of `stops` that opens the
+    /// next user message.
     pub(crate) fn of(tokenizer: &Tokenizer, stops: &[u32]) -> TurnFormat {
         let question = Conversation::user("What is said?");
         let exchange = question.followed_by(&[Message::new("assistant", SENTINEL)]);
@@ -72,6 +78,7 @@ impl TurnFormat {
             None => tokenizer.opening_end(&exchange, &Message::new("user", "And then?"), stops),
         };
 
+        // Render the answer again with a user message after it, to see whether it then ends with a different token.
         let earlier_end = || {
             let (_, later) =
                 render_around_sentinel(&exchange.followed_by(&[Message::new("user", "And then?")]), Turn::Open)?;
@@ -137,8 +144,8 @@ impl Tokenizer {
         self.end_of_text.as_ref()
     }
 
-    /// The template's end of turn if the checkpoint's config does not list it as EOS: other engines would not stop a model that was
-    /// trained on chats.
+    /// The template's end of turn, if the checkpoint's config does not list it as EOS. Other inference engines would
+    /// then keep generating past the end of an answer.
     pub fn unlisted_end(&self) -> Option<&EndToken> {
         let end = self.turn_format.end.as_ref()?;
         (!self.listed.contains(&end.id)).then_some(end)

@@ -152,10 +152,11 @@ impl Tokenizer {
             TextOrChatRef::Text(_) => self.prompt(prompt)?,
             TextOrChatRef::Chat(_) => self.encode(&prompt_text, false)?,
         };
-        let mut response_ids =
-            self.encode_with_eos(&prompt_text, rendered, end_token.filter(|_| ending == Ending::Closed))?;
+        let end_token = if ending == Ending::Closed { end_token } else { None };
+        let mut response_ids = self.encode_with_eos(&prompt_text, rendered, end_token)?;
 
-        // A text that a chat template has rendered brings its own BOS.
+        // An empty prompt has only the tokens that the tokenizer prepends, such as BOS. A response that was rendered by
+        // a chat template beforehand begins with them too, so drop the duplicate.
         if prompt_text.is_empty() && response_ids.len() > prompt_ids.len() && response_ids.starts_with(&prompt_ids) {
             response_ids.drain(..prompt_ids.len());
         }
@@ -191,7 +192,10 @@ impl Tokenizer {
         example
     }
 
-    /// Returns the rendered prompt, and `text` after the template's header for answers, such as a channel or an empty thought.
+    /// Renders a chat prompt and a plain-text answer to it, and returns the two texts.
+    ///
+    /// Some templates write a header between the generation prompt and an answer, such as a channel or an empty
+    /// thought. The header is found by rendering a sentinel as the answer, and is prepended to `text`.
     fn render_text_answer(
         &self,
         prompt: &Conversation,
@@ -199,8 +203,10 @@ impl Tokenizer {
         warnings: &mut Vec<Diagnostic>,
     ) -> Result<(String, String)> {
         let turn = Turn::of_prompt(&prompt.messages);
-        let answered = (turn == Turn::Open).then(|| self.rendered_answer(prompt, Message::new("assistant", SENTINEL)));
-        let Some(Ok(answered)) = answered else {
+        if turn != Turn::Open {
+            return Ok((self.render(prompt, turn)?, text.into()));
+        }
+        let Ok(answered) = self.rendered_answer(prompt, Message::new("assistant", SENTINEL)) else {
             return Ok((self.render(prompt, turn)?, text.into()));
         };
         let Some(answered) = answered else {
@@ -209,7 +215,9 @@ impl Tokenizer {
         };
 
         let mismatch = prompt_mismatch(&answered);
-        // The answer follows the prompt that sampling would use, unless it would become a thought there.
+        // If the generation prompt has text that a rendered answer lacks, train after the full generation prompt, as
+        // sampling uses it. The exception is a prompt that opens a thought: any answer, here `x`, would be read as
+        // reasoning.
         let opens_thought = || thoughts::answer_of(&format!("{}x", answered.unused)).is_empty();
         if let Some(mismatch) = &mismatch
             && !opens_thought()
@@ -222,7 +230,8 @@ impl Tokenizer {
 
         let rendered = answered.text + &answered.tail;
         let header = rendered.split_once(SENTINEL).map_or("", |(header, _)| header);
-        if thoughts::answer_of(text).len() < text.len() && (mismatch.is_some() || TAG.is_match(header)) {
+        let has_thought = thoughts::answer_of(text).len() < text.len();
+        if has_thought && (mismatch.is_some() || TAG.is_match(header)) {
             // The text has a thought of its own, which the prompt may have opened.
             let prompt = answered.prompt + &answered.unused;
             let rest = without_opened_tag(&prompt, text).unwrap_or(text).into();

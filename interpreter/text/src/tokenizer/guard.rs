@@ -1,4 +1,6 @@
 //! Checks that a conversation loses no text: the template renders every message, and the model reads all that is rendered.
+//!
+//! The model's input can differ from the template's rendering, because it is joined from separately rendered turns.
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
@@ -28,6 +30,10 @@ pub fn is_unread(error: &Diagnostic) -> bool {
 impl Tokenizer {
     /// Checks that `model_input` has the messages of `chat` from index `from` on. A missing message is D311 if the template drops
     /// it, and D324 if the template renders it.
+    ///
+    /// Each message's text is searched for in `model_input`, in order. When in doubt, the message is probed: the
+    /// conversation is rendered again with a sentinel as its content, and the difference shows what the template makes
+    /// of the message.
     pub(super) fn check_messages_read(
         &self,
         chat: &Conversation,
@@ -36,7 +42,8 @@ impl Tokenizer {
         model_input: &str,
     ) -> Result<()> {
         let mut remaining = model_input;
-        // Templates may drop thoughts, and gpt-oss's takes the text beside a call for one.
+        // Thoughts are not checked, since templates may drop them. Nor are messages with tool calls, whose text
+        // gpt-oss's template treats as a thought.
         for (index, message) in
             chat.messages.iter().enumerate().skip(from).filter(|(_, message)| message.calls().is_empty())
         {
@@ -77,7 +84,8 @@ impl Tokenizer {
         Ok(())
     }
 
-    /// D324 if the messages from index `from` on, which `bridge` has, make the template change the text before them.
+    /// Fails with D324 if appending the messages from index `from` on makes the template change the text of the earlier
+    /// ones. `bridge` is the rendered text of the appended messages.
     pub(super) fn check_history_kept(
         &self,
         chat: &Conversation,
@@ -89,14 +97,14 @@ impl Tokenizer {
             self.render(&chat.with(&chat.messages[..count]), turn).map(|text| without_tags(&text).into_owned())
         };
 
-        let whole = render(chat.messages.len(), turn)?;
+        let full_text = render(chat.messages.len(), turn)?;
         if let Ok(history) = render(from, Turn::Closed) {
-            check_text_read(&whole, &[&*history, &bridge.end, &without_tags(&bridge.rest)].concat())?;
+            check_text_read(&full_text, &[&*history, &bridge.end, &without_tags(&bridge.rest)].concat())?;
         }
 
         // A system message may replace the template's default one.
         if chat.messages[from..].iter().any(|message| message.role() == "system")
-            && check_text_read(&render(from - 1, Turn::Open)?, &whole).is_err()
+            && check_text_read(&render(from - 1, Turn::Open)?, &full_text).is_err()
         {
             let message = "a later system message changes how the chat template renders the earlier turns";
             return Err(Box::new(

@@ -1,4 +1,7 @@
 //! Renders and tokenizes conversations with images, as a checkpoint's processor does.
+//!
+//! In our texts an image is a reference, a short string with its digest. A template writes the model's placeholder
+//! token instead, such as `<|image_pad|>`.
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
@@ -10,7 +13,8 @@ use serde_json::{Value as Json, json};
 use super::Tokenizer;
 use super::example::TokenSpans;
 
-/// A Unicode noncharacter that stands for a placeholder in a message's own text during rendering.
+/// A Unicode noncharacter. While rendering, it replaces any placeholder that a message spells out, which would be
+/// mistaken for an image.
 const ESCAPED: &str = "\u{fdd4}";
 
 impl Tokenizer {
@@ -27,7 +31,8 @@ impl Tokenizer {
     /// Token ids as transformers has them, with the placeholder for each token of an image.
     pub fn with_placeholders(&self, ids: &[u32]) -> Vec<u32> {
         let placeholder = self.image_layout().and_then(|layout| self.id_of(layout.placeholder()));
-        ids.iter().map(|id| placeholder.filter(|_| is_image(*id)).unwrap_or(*id)).collect()
+        let Some(placeholder) = placeholder else { return ids.to_vec() };
+        ids.iter().map(|&id| if is_image(id) { placeholder } else { id }).collect()
     }
 
     /// Tokenizes a text with images. Special tokens surround each, so the texts between them are tokenized on their own.
@@ -59,7 +64,7 @@ impl Tokenizer {
                         }
                     }
 
-                    // A token without bytes is never trained on.
+                    // The image's tokens get empty byte ranges, which keeps them out of the loss mask.
                     offsets.resize(ids.len(), position..position);
                     position = end;
                 }

@@ -23,12 +23,14 @@ impl Tokenizer {
         Tokenizer { positions, ..self }
     }
 
-    /// The value of `tokens`: NaN for none, and infinity for a prompt that is too long to be tokenized.
+    /// Implements the language's `tokens(prompt)`. The result is NaN for none, and infinity for a prompt that is too
+    /// long to be tokenized.
     pub fn count(&self, prompt: &Scalar) -> Result<f64> {
         content(prompt).map_or(Ok(f64::NAN), |prompt| length(self.prompt(prompt)))
     }
 
-    /// The value of `tokens` with `after:`: the length of a response in `answer`, before truncation.
+    /// Implements `tokens(response, after: prompt)`: the number of tokens of a response from the dataset, before
+    /// truncation.
     pub fn count_after(&self, response: &Scalar, prompt: &Scalar) -> Result<f64> {
         let Some(response) = content(response) else { return Ok(f64::NAN) };
         let prompt = match prompt {
@@ -55,7 +57,8 @@ impl Tokenizer {
         text
     }
 
-    /// A prefix of `messages` that certainly exceeds the context length, or all. Each assistant turn renders all before it.
+    /// Truncates `messages` once they certainly exceed the context length. This bounds the time of rendering, which is
+    /// quadratic: the earlier messages are rendered again for each assistant turn.
     pub(super) fn bounded_messages<'m>(&self, messages: &'m [Message]) -> &'m [Message] {
         if messages.len() <= MESSAGES {
             return messages;

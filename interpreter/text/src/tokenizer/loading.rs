@@ -35,9 +35,11 @@ pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
     Ok(TokenizerFiles { tokenizer, special, config })
 }
 
-/// A `tokenizer.json` that transformers 4 and 5 both read as the checkpoint is read here, given the class
-/// `PreTrainedTokenizerFast`. That class has no default special tokens, so they are returned too. `None` if both versions agree on
-/// the existing files.
+/// Builds a `tokenizer.json` for an exported checkpoint, if transformers 4 and 5 would read the existing files
+/// differently.
+///
+/// The new file holds the tokenizer as it is loaded here, and is meant for the class `PreTrainedTokenizerFast`, which
+/// both versions read alike. That class has no default special tokens, so they are returned too.
 pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
@@ -220,6 +222,7 @@ fn set_post_processor(
         return Ok(());
     }
 
+    // In the syntax of `TemplateProcessing`, `$A` is the text and `:0` a type id: `<s>:0 $A:0 </s>:0`.
     let mut template = vec!["$A:0".to_string()];
     template.splice(0..0, bos.iter().map(|(text, _)| format!("{text}:0")));
     template.extend(eos.iter().map(|(text, _)| format!("{text}:0")));
@@ -252,7 +255,7 @@ fn special_tokens(
         }
     }
 
-    // This file takes precedence if it is read at all.
+    // `special_tokens_map.json` overrides the configuration, but is read only if that has no `added_tokens_decoder`.
     let tokens_map = if config.contains_key("added_tokens_decoder") {
         Map::new()
     } else {

@@ -263,7 +263,8 @@ impl Tokenizer {
             return Err(Box::new(Diagnostic::bare(Code::NoTemplate, message).help(help)));
         };
         let has_images = chat.messages.iter().any(|message| reference::has_images(&message.text()));
-        template.render(chat, turn, has_images.then(|| self.images.clone()).transpose()?)
+        let image_layout = if has_images { Some(self.images.clone()?) } else { None };
+        template.render(chat, turn, image_layout)
     }
 
     /// The chat template's source.

@@ -19,26 +19,34 @@ impl Tokenizer {
     pub fn padding(&self) -> Option<Padding> {
         let special = self.backend.get_added_tokens_decoder().into_iter();
         let special = special.filter(|(id, token)| token.special && !self.eos.contains(id));
-        let rank = |id: u32, text: &str| {
+        // The candidate with the lowest number is chosen.
+        let priority = |id: u32, text: &str| {
             let name = text.to_lowercase();
             let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
-            match () {
-                () if Some(id) == self.pad => 0,
-                () if has(&["pad"]) => 1,
-                () if has(&["unk", "reserved", "unused", "extra", "dummy"]) => 2,
-                () if Some(id) != self.bos && !self.template().is_some_and(|t| t.contains(text)) => 3,
-                () => 4,
+            if Some(id) == self.pad {
+                0
+            } else if has(&["pad"]) {
+                1
+            } else if has(&["unk", "reserved", "unused", "extra", "dummy"]) {
+                2
+            } else if Some(id) != self.bos && !self.template().is_some_and(|template| template.contains(text)) {
+                3
+            } else {
+                4
             }
         };
 
-        let special = special.map(|(id, token)| (rank(id, &token.content), id, token.content));
+        let special = special.map(|(id, token)| (priority(id, &token.content), id, token.content));
         let chosen = special.min().map(|(_, id, text)| (id, text));
         let (id, text) = chosen.or_else(|| self.unused_token())?;
         Some(Padding { id, text })
     }
 
-    /// An ordinary token whose string never occurs in text, so that making it special changes no tokenization. Preferably the last
-    /// word with a space marker; a vocabulary without words has byte 0, or else the marker alone.
+    /// Finds an ordinary token that can be made special without changing how any text is tokenized.
+    ///
+    /// Its spelling in the vocabulary must not occur in real text. The best choice is the last word with a space
+    /// marker, such as `Ġword` or `▁word`. Next comes the token of byte 0, and then any shorter token with a space
+    /// marker.
     fn unused_token(&self) -> Option<(u32, String)> {
         let preference = |name: &str| match name.chars().count() {
             3.. if name.starts_with(['Ġ', '▁']) => Some(3),

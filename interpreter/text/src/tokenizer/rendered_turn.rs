@@ -1,6 +1,9 @@
 //! Locates an assistant's turn in the renderings of a conversation, and the text between it and the next turn.
 //!
 //! Templates rewrite earlier messages, so positions are found by a sentinel, and not by comparing whole texts.
+//!
+//! The sentinel is a unique string that replaces a message's content. The generation prompt is the text with which a
+//! template asks for an answer, such as `<|im_start|>assistant`.
 
 use rlhf_base::Result;
 use serde_json::{Value as Json, json};
@@ -44,14 +47,14 @@ impl Tokenizer {
         self.last_turn(&chat, &self.render(&chat, Turn::Closed)?)
     }
 
-    /// Locates the last message of `chat` in its rendering `whole`.
-    pub(super) fn last_turn(&self, chat: &Conversation, whole: &str) -> Result<Option<RenderedTurn>> {
+    /// Locates the last message of `chat` in its rendering `full_text`.
+    pub(super) fn last_turn(&self, chat: &Conversation, full_text: &str) -> Result<Option<RenderedTurn>> {
         let Some((answer, earlier)) = chat.messages.split_last() else {
             return Ok(None);
         };
         let earlier = chat.with(earlier);
         let prompt = self.render(&earlier, Turn::Open)?;
-        if let Some(text) = whole.strip_prefix(&prompt) {
+        if let Some(text) = full_text.strip_prefix(&prompt) {
             return Ok(Some(self.ended_turn(prompt, "", text, answer)));
         }
 
@@ -79,6 +82,8 @@ impl Tokenizer {
     pub(super) fn bridge(&self, chat: &Conversation, index: usize, turn: Turn) -> Result<Option<Bridge>> {
         let message = &chat.messages[index];
         let ends = self.answer_ends();
+        // A turn with tool calls may have a different end token, so keep the calls and put the sentinel into their
+        // arguments.
         if !message.calls().is_empty()
             && let Some(text) = self.render_after(chat, index, with_marked_calls(message), turn)?
             && let Some(end) = self.find_token(&text, &ends)
@@ -97,11 +102,11 @@ impl Tokenizer {
 
     /// Divides the `text` of a rendered message at its EOS.
     fn ended_turn(&self, prompt: String, unused: &str, text: &str, message: &Message) -> RenderedTurn {
-        // An EOS that the data has in the message does not end it.
+        // The content itself may spell out an EOS token. In that case, search for the real one only after the content.
         let content = message.text();
         let content = content.trim();
-        let from =
-            self.find_token(content, &self.eos).and_then(|_| text.find(content)).map_or(0, |at| at + content.len());
+        let content_has_eos = self.find_token(content, &self.eos).is_some();
+        let from = if content_has_eos { text.find(content).map_or(0, |at| at + content.len()) } else { 0 };
 
         let end = match self.find_token(&text[from..], &self.eos) {
             Some(eos) if self.turn_format.ends_by_role => from + eos.start,

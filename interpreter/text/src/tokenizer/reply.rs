@@ -23,7 +23,8 @@ impl Tokenizer {
     pub fn reply(&self, history: &Conversation, sampled: &[u32], messages: &[Message], turn: Turn) -> Result<Vec<u32>> {
         let Bridge { end, rest } = self.render_reply(history, messages, turn)?;
 
-        // An end token may strip adjacent spaces, so it is tokenized too and dropped afterwards.
+        // Tokenize the reply together with the end token before it, which may strip adjacent spaces. If the model has
+        // already sampled an end token, the template's copy is then dropped.
         let mut ids = self.encode(&format!("{end}{rest}"), false)?;
         let ends = self.answer_ends();
         if let Some(sampled_end) = sampled.last().filter(|sampled_end| ends.contains(sampled_end) && !end.is_empty())
@@ -60,6 +61,8 @@ impl Tokenizer {
             .then(|| warning(Code::EndNotKnown, "the chat template writes no end token after an answer", help))
     }
 
+    /// Renders `messages` as they would follow the last answer of `history`, and checks that none of their text is
+    /// lost.
     fn render_reply(&self, history: &Conversation, messages: &[Message], turn: Turn) -> Result<Bridge> {
         let render = |earlier: &[Message], answer: Message| -> Result<_> {
             let chat = history.with([earlier, &[answer], messages].concat());
@@ -73,11 +76,12 @@ impl Tokenizer {
             Ok((bridge.ok_or_else(|| no_reply("it drops earlier answers"))?, chat))
         };
 
-        // A prompt may have begun the answer.
+        // The last answer may span several assistant messages, if the prompt prefilled its beginning.
         let answer_start = history.messages.iter().rposition(|m| m.role() != "assistant").map_or(0, |last| last + 1);
         let earlier = &history.messages[..answer_start];
 
-        // A model may write what its template refuses, such as two calls in a turn. A system message may hold switches.
+        // The template may refuse the real history, for example if the model made two calls in one turn. Then fall back
+        // to a made-up history. It keeps the system messages, which may change how the template renders later turns.
         let without_history = || -> Result<_> {
             let system = earlier.iter().take_while(|m| m.role() == "system").cloned();
             let opening = Vec::from_iter(system.chain([Message::new("user", "What is said?")]));

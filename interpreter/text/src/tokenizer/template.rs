@@ -30,7 +30,7 @@ const TOOLS: &str = "tool_use";
 const IMAGES: &str = "images";
 
 /// Bytes that a template may output in addition to the conversation's content.
-const MAX_OWN_TEXT: usize = 1 << 20;
+const MAX_ADDED_BYTES: usize = 1 << 20;
 
 /// A rendered conversation.
 #[derive(Debug, PartialEq)]
@@ -153,6 +153,7 @@ impl Template {
             as_parts.map_or_else(|| self.write(CHAT, conversation, messages, turn), Ok)
         };
 
+        // If the template refuses the messages, retry once in a simpler form.
         let written = write(messages).or_else(|refused| {
             let plain = Vec::from_iter(messages.iter().map(simplified));
             if plain[..] == messages[..] { Err(refused) } else { write(&plain) }
@@ -164,12 +165,13 @@ impl Template {
     /// Renders up to the end of the last message's content, which a sentinel marks.
     fn render_continued(&self, conversation: &Conversation, images: Option<ImageLayout>) -> Result<Rendered> {
         let marked = conversation.with(conversation.messages.clone()).extended(&format!("{CONTINUATION} "));
-        let whole = self.render(&marked, Turn::Closed, images)?.text;
-        let Some((before, after)) = whole.rsplit_once(CONTINUATION) else {
+        let full_text = self.render(&marked, Turn::Closed, images)?.text;
+        let Some((before, after)) = full_text.rsplit_once(CONTINUATION) else {
             return Err(failure("the chat template drops the assistant message with which the prompt ends"));
         };
 
-        // A template that strips the marker's space would strip the message's own.
+        // If the space after the sentinel is gone, the template trims content, and would have trimmed the real message
+        // too.
         let text = if after.starts_with(' ') { before } else { before.trim_end() };
         Ok(Rendered { text: text.into(), generated: vec![] })
     }
@@ -199,7 +201,7 @@ impl Template {
             return Err(limit_error());
         }
         match jinja::render(&template, variables) {
-            Ok(text) if text.len() <= MAX_OWN_TEXT || text.len() <= MAX_OWN_TEXT + 16 * input_size() => Ok(text),
+            Ok(text) if text.len() <= MAX_ADDED_BYTES || text.len() <= MAX_ADDED_BYTES + 16 * input_size() => Ok(text),
             Err(error) if error.kind() != ErrorKind::OutOfFuel => Err(error),
             _ => {
                 self.failing_size.fetch_min(input_size(), Ordering::Relaxed);

@@ -29,7 +29,8 @@ struct CallForm {
 }
 
 impl MessageForms {
-    /// Finds the forms by rendering made-up messages.
+    /// Finds the accepted forms by rendering made-up messages that contain a sentinel string. A form is accepted if the
+    /// sentinel appears in the output.
     pub(super) fn probe(render: impl Fn(Vec<Json>) -> Option<String>) -> MessageForms {
         let count = |text: &Option<String>| text.as_ref().map_or(0, |text| text.matches(SENTINEL).count());
         let [text, parts] = [json!(SENTINEL), text_parts(SENTINEL)]
@@ -44,7 +45,7 @@ impl MessageForms {
         };
 
         // Renders a tool call with its result, and counts the sentinels that reach the text.
-        let sentinels = |forms: MessageForms, argument: &str, result: Json| {
+        let count_sentinels = |forms: MessageForms, argument: &str, result: Json| {
             let call = json!({ "id": "call00000", "type": "function", "function": { "name": "f", "arguments": { "x": argument } } });
             let content = if forms.calls.null_content { Json::Null } else { "".into() };
             let messages = [
@@ -59,10 +60,10 @@ impl MessageForms {
             .into_iter()
             .flat_map(|null_content| [false, true].map(|text_arguments| CallForm { text_arguments, null_content }));
         forms.calls = candidates
-            .find(|&calls| sentinels(MessageForms { calls, ..forms }, SENTINEL, "Done.".into()) > 0)
+            .find(|&calls| count_sentinels(MessageForms { calls, ..forms }, SENTINEL, "Done.".into()) > 0)
             .unwrap_or_default();
-        forms.lists = sentinels(forms, "", json!([{ "key": SENTINEL }, [SENTINEL], SENTINEL])) >= 3;
-        forms.objects = sentinels(forms, "", json!({ "key": SENTINEL })) > 0;
+        forms.lists = count_sentinels(forms, "", json!([{ "key": SENTINEL }, [SENTINEL], SENTINEL])) >= 3;
+        forms.objects = count_sentinels(forms, "", json!({ "key": SENTINEL })) > 0;
         forms
     }
 

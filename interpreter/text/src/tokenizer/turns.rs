@@ -1,4 +1,9 @@
 //! Tokenizes dataset messages as the response to a chat prompt, with the assistant mask.
+//!
+//! An answer is an assistant message of the response. Each answer is first rendered as the last message of a
+//! conversation, which is the form in which a model generates it. If the template's rendering of the full conversation
+//! has every answer in that form, it is used as it is. Otherwise the answers are joined by bridges: the template's text
+//! between one answer and the next.
 
 use std::ops::Range;
 
@@ -85,7 +90,8 @@ impl Tokenizer {
         })
     }
 
-    /// Extends each trained turn by the next role's token. After the last turn, appends the one that would follow.
+    /// For templates without an end token, such as GLM's, where the model stops by writing the next role's token:
+    /// extends each trained range over that token. After a final answer, the token is appended first.
     fn end_by_role(&self, chat: &Conversation, MaskedText { text, trained }: &mut MaskedText) {
         if let Some(last) = chat.messages.last().filter(|last| last.role() == "assistant") {
             let first_call = last.calls().first();
@@ -103,14 +109,14 @@ impl Tokenizer {
         &self,
         chat: &Conversation,
         from: usize,
-        whole: &Rendered,
+        full: &Rendered,
         warnings: &mut Vec<Diagnostic>,
     ) -> Result<Option<(String, MaskedText)>> {
         let mut indices = (from..chat.messages.len()).filter(|index| chat.messages[*index].role() == "assistant");
-        let uses_blocks = !whole.generated.is_empty() && indices.clone().all(|index| chat.messages[index].is_trained());
+        let uses_blocks = !full.generated.is_empty() && indices.clone().all(|index| chat.messages[index].is_trained());
         let mut answers = vec![];
         if let Some(first) = indices.next() {
-            let Some(answer) = self.answer(chat, first, &whole.text)? else {
+            let Some(answer) = self.answer(chat, first, &full.text)? else {
                 return Ok(None);
             };
             answers.push(answer);
@@ -125,32 +131,34 @@ impl Tokenizer {
         };
 
         // The template's `{% generation %}` blocks are the mask, unless an answer has weight 0.
-        if uses_blocks && whole.text.starts_with(&prompt_text) {
-            return Ok(Some((prompt_text, MaskedText { text: whole.text.clone(), trained: whole.generated.clone() })));
+        if uses_blocks && full.text.starts_with(&prompt_text) {
+            return Ok(Some((prompt_text, MaskedText { text: full.text.clone(), trained: full.generated.clone() })));
         }
 
         for index in indices {
-            let Some(mut answer) = self.answer(chat, index, &whole.text)? else {
+            let Some(mut answer) = self.answer(chat, index, &full.text)? else {
                 return Ok(None);
             };
-            warnings.extend(prompt_mismatch(&answer.turn).filter(|_| !answer.turn.follows_prompt()));
+            if !answer.turn.follows_prompt() {
+                warnings.extend(prompt_mismatch(&answer.turn));
+            }
             answer.turn.prompt = String::new();
             answers.push(answer);
         }
 
-        let masked = match whole_text(whole, &answers) {
+        let masked = match mask_full_rendering(full, &answers) {
             Some(masked) => Some(masked),
             None => self.join_turns(chat, &answers)?,
         };
         Ok(masked.filter(|masked| masked.text.starts_with(&prompt_text)).map(|masked| (prompt_text, masked)))
     }
 
-    /// Renders assistant message `index`. `whole` is the rendered conversation.
-    fn answer(&self, chat: &Conversation, index: usize, whole: &str) -> Result<Option<Answer>> {
+    /// Renders assistant message `index`. `full` is the rendered conversation.
+    fn answer(&self, chat: &Conversation, index: usize, full: &str) -> Result<Option<Answer>> {
         let message = &chat.messages[index];
         let is_last = index + 1 == chat.messages.len();
         let turn = if is_last {
-            self.last_turn(chat, whole)?
+            self.last_turn(chat, full)?
         } else {
             self.rendered_answer(&chat.with(&chat.messages[..index]), message.clone())?
         };
@@ -160,14 +168,16 @@ impl Tokenizer {
 
         let mut trained = turn.text.len();
         if let Some((last, earlier)) = self.turn_format.end.as_ref().zip(self.turn_format.earlier_end.as_ref())
-            && let Some(body) = turn.text.strip_suffix(&last.text).filter(|_| !is_last)
+            && !is_last
+            && let Some(body) = turn.text.strip_suffix(&last.text)
         {
-            // The model must not learn an end at which sampling would continue.
+            // This template ends earlier answers with a different token than the last one. Train on that token only if
+            // it is an EOS: otherwise the model would learn an end at which sampling does not stop.
             trained = body.len() + if self.eos.contains(&earlier.id) { earlier.text.len() } else { 0 };
             turn.text = format!("{body}{}", earlier.text);
         }
 
-        let is_unchanged = whole.strip_prefix(&turn.prompt).is_some_and(|rest| rest.starts_with(&turn.text));
+        let is_unchanged = full.strip_prefix(&turn.prompt).is_some_and(|rest| rest.starts_with(&turn.text));
         Ok(Some(Answer {
             index,
             start: is_unchanged.then_some(turn.prompt.len()),
@@ -198,10 +208,11 @@ impl Tokenizer {
             if self.turn_format.ends_by_role {
                 text += &bridge.end;
             }
-            // Without an end token, a turn's text runs to the end of its rendering, and has the beginning of the bridge.
+            // Without an end token, the answer's text already includes the template's suffix, with which the bridge
+            // begins too.
             let is_unended = bridge.end.is_empty() && self.turn_format.end.is_none();
-            let rest =
-                bridge.rest.strip_prefix(&self.turn_format.suffix).filter(|_| is_unended).unwrap_or(&bridge.rest);
+            let overlap = if is_unended { self.turn_format.suffix.as_str() } else { "" };
+            let rest = bridge.rest.strip_prefix(overlap).unwrap_or(&bridge.rest);
             text += next.and_then(|next| rest.strip_suffix(&next.turn.unused)).unwrap_or(rest);
         }
         Ok(Some(MaskedText { text, trained }))
@@ -216,18 +227,18 @@ impl Answer {
 }
 
 /// The template's rendering of the conversation; `None` if it has an answer in another form than the model would generate.
-fn whole_text(whole: &Rendered, answers: &[Answer]) -> Option<MaskedText> {
+fn mask_full_rendering(full: &Rendered, answers: &[Answer]) -> Option<MaskedText> {
     let mut trained = vec![];
     for answer in answers {
         trained.extend(answer.trained_from(answer.start?));
     }
 
-    if !whole.generated.is_empty() {
+    if !full.generated.is_empty() {
         let is_trained =
             |block: &&Range<usize>| trained.iter().any(|range| range.start < block.end && block.start < range.end);
-        trained = whole.generated.iter().filter(is_trained).cloned().collect();
+        trained = full.generated.iter().filter(is_trained).cloned().collect();
     }
-    Some(MaskedText { text: whole.text.clone(), trained })
+    Some(MaskedText { text: full.text.clone(), trained })
 }
 
 /// The error for a response without messages.

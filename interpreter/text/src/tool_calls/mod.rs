@@ -60,6 +60,9 @@ pub type ParsedCall = std::result::Result<ToolCall, String>;
 
 impl Tokenizer {
     /// Detects the template's tool-call format. D316 if it has none, or an unknown one.
+    ///
+    /// A made-up call, `forecast(city="Bern")`, is rendered and given to the parser of each format, until one returns
+    /// the same call. This also checks that the template can render a tool's result.
     pub fn call_format(&self) -> Result<CallFormat> {
         let (question, schemas) = question_with_tool();
         let prompt = self.render(&question, Turn::Open)?;
@@ -135,7 +138,8 @@ pub(crate) fn with_calls(message: &Message, attempts: &[ParsedCall]) -> Message 
     message.with("tool_calls", Vec::from_iter(attempts.iter().enumerate().map(call)))
 }
 
-/// The id of a call. Mistral's templates require exactly nine characters; Kimi's ids have a colon.
+/// The id of a call: the one that the model wrote if it looks valid, or else `call00000`, `call00001` and so on.
+/// Mistral's templates require exactly nine characters; Kimi's ids have a colon.
 fn id(attempt: &ParsedCall, number: usize) -> String {
     let sampled_id = attempt.as_ref().ok().and_then(|call| call.id.clone());
     sampled_id

@@ -1,4 +1,7 @@
 //! The tool-call parser. It reads a turn from left to right, so a tag inside an argument is text.
+//!
+//! An attempt is anything that the model began as a call: either a parsed call, or the error message that the model
+//! will be shown.
 
 use std::sync::LazyLock;
 
@@ -54,9 +57,10 @@ pub(crate) fn read<'t>(
         if parser.attempts.is_empty() {
             calls_start = text.len() - parser.rest.len();
         }
-        if format == CallFormat::Bare && std::mem::take(&mut at_answer_start) && parser.at_bare_call() {
+        if format == CallFormat::Bare && at_answer_start && parser.at_bare_call() {
             parser.enclosed(PYTHON_TAG, None, Parser::json_calls);
         }
+        at_answer_start = false;
 
         let Some(tag_match) = TAGS.find(parser.rest) else {
             return (text[..calls_start].trim_end(), parser.attempts);
@@ -170,8 +174,9 @@ impl<'t> Parser<'t, '_> {
     }
 
     fn eat(&mut self, text: &str) -> bool {
-        let rest = self.rest.trim_start().strip_prefix(text);
-        rest.inspect(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.trim_start().strip_prefix(text) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn expect(&mut self, text: &str) -> Parsed<()> {
@@ -305,7 +310,7 @@ impl<'t> Parser<'t, '_> {
             return self.json_calls();
         }
         let name = self.name()?;
-        let id = self.eat("[CALL_ID]").then(|| self.name()).transpose()?;
+        let id = if self.eat("[CALL_ID]") { Some(self.name()?) } else { None };
         self.expect("[ARGS]")?;
         let arguments = self.json()?;
         self.push_json(name, arguments, id)

@@ -8,7 +8,7 @@ use crate::{as_text, big_integers, python_literal};
 /// The order in which the types of a union are tried, which is vLLM's.
 const TYPES: [&str; 7] = ["null", "integer", "number", "boolean", "object", "array", "string"];
 /// Integers below 2^53 are exact in f64.
-const EXACT: f64 = 9_007_199_254_740_992.0;
+const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 /// The key that marks a schema of [`unchecked`].
 const UNCHECKED: &str = "x-rlhf-unchecked";
@@ -21,7 +21,8 @@ pub(super) enum Argument<'t> {
     Unquoted(&'t str),
 }
 
-/// Schemas for a caller that validates arguments itself. They only give unquoted values their types.
+/// Marks the schemas of `tools` so that calls are not validated, for a caller that does so itself. The schemas then
+/// serve only to choose the type of an unquoted value.
 pub fn unchecked(tools: &[Json]) -> Vec<Json> {
     let mut tools = tools.to_vec();
     for parameters in tools.iter_mut().filter_map(|tool| tool.pointer_mut("/function/parameters")?.as_object_mut()) {
@@ -59,7 +60,7 @@ pub(super) fn call(tools: &[Json], name: &str, written: Vec<(String, Argument)>,
             Argument::Value(value) => (coerce_value(value, schema), as_text::text(value).unwrap_or("null".into())),
             Argument::Unquoted(text) => (coerce_text(text, schema), text.to_string()),
         };
-        // `n: int = None` has a schema without null.
+        // An optional argument may always be null: the schema of Python's `n: int = None` names only `integer`.
         let typed = typed.or_else(|| (is_null(&text) && !is_required).then_some(Json::Null));
         let Some(typed) = typed else {
             let shown: String = text.chars().take(60).collect();
@@ -109,7 +110,7 @@ fn coerce_value(value: &Json, schema: &Json) -> Option<Json> {
 
     let same_type = alternatives(schema).into_iter().find_map(|(kind, schema)| as_kind(value, kind, schema));
     let is_scalar = !value.is_array() && !value.is_object() || big_integers::digits(value).is_some();
-    let converted = || coerce_text(&as_text::text(value).filter(|_| is_scalar)?, schema);
+    let converted = || if is_scalar { coerce_text(&as_text::text(value)?, schema) } else { None };
     // A float cannot become a string: 1.10 has lost its last digit.
     same_type.or_else(|| converted().filter(|typed| !(typed.is_string() && value.is_f64())))
 }
@@ -158,7 +159,10 @@ fn coerce_text(text: &str, schema: &Json) -> Option<Json> {
         "null" => is_null(word).then_some(Json::Null),
         "integer" => big_integers::parse(word).or_else(|| match word.split_once('.') {
             Some((whole, zeros)) if zeros.bytes().all(|b| b == b'0') => big_integers::parse(whole),
-            _ => real()?.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < EXACT).map(|x| Json::from(x as i64)),
+            _ => real()?
+                .as_f64()
+                .filter(|x| x.fract() == 0.0 && x.abs() < MAX_EXACT_INTEGER)
+                .map(|x| Json::from(x as i64)),
         }),
         "number" => big_integers::parse(word).or_else(|| real().map(Json::Number)),
         "boolean" => match word.to_lowercase().as_str() {

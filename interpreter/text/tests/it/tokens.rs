@@ -164,7 +164,7 @@ fn load_reports_a_missing_or_malformed_tokenizer() {
 }
 
 #[test]
-fn smollm2_equals_transformers() {
+fn smollm2_tokenizer_matches_transformers() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("../fixtures/chat_smollm2.json")).unwrap();
     assert_eq!(cases.len(), 3);
     let dir = rlhf_test_support::variable("RLHF_SMOLLM2");

@@ -24,7 +24,8 @@ const MAX_SHEET_BYTES: u64 = 512_000_000;
 const MAX_STRINGS_BYTES: u64 = 256_000_000;
 /// Unpacked bytes of styles and the like, which take many times their size in memory.
 const MAX_SETTINGS_BYTES: u64 = 16_000_000;
-/// Limit of the compression of a larger part. Real sheets shrink to about a tenth.
+/// The highest accepted compression ratio of a zip entry above `MAX_SETTINGS_BYTES`. Real sheets shrink to about a
+/// tenth.
 const MAX_RATIO: u64 = 300;
 
 pub struct Workbook {
@@ -48,9 +49,11 @@ pub fn open(data: &Data, path: &Path) -> Result<Workbook> {
         let part = archive.by_index_raw(index).map_err(|error| damaged(data, error))?;
         let name = String::from_utf8_lossy(part.name_raw()).to_lowercase();
         is_xlsx |= name.contains("workbook") && name.ends_with(".xml");
-        images += usize::from(name.starts_with("xl/media/") && part.size() > 0);
+        if name.starts_with("xl/media/") && part.size() > 0 {
+            images += 1;
+        }
 
-        // The zip reader stops at a part's declared size, so this also holds for a directory that understates it.
+        // Checking the declared size is enough, even if it is false: the zip reader never unpacks more than that.
         let limit = size_limit(&name).min(part.compressed_size().saturating_mul(MAX_RATIO).max(MAX_SETTINGS_BYTES));
         if part.size() > limit {
             let [size, limit] = [part.size(), limit].map(number::bytes);

@@ -49,7 +49,9 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the first lines from the header on. Lines of one cell are a title if only the wider line below has a declared name.
+/// Skips a title above the header, and returns the other lines that it had to read, beginning with the header.
+///
+/// Leading lines of one cell count as a title if none of them has a declared column name and the first wider line does.
 fn skip_title(data: &Data, lines: &mut Lines) -> Result<VecDeque<Line>> {
     let is_declared =
         |name: &str| headers::declared_spelling(data, name).is_some() || forms::is_leading_column(data, name);
@@ -69,7 +71,8 @@ fn skip_title(data: &Data, lines: &mut Lines) -> Result<VecDeque<Line>> {
     Ok(first_lines)
 }
 
-/// The trimmed names by their columns. A repeated name is numbered as in pandas; D300 if it is read.
+/// Maps each column index to its trimmed name. Repeated names become `x`, `x.1`, `x.2`, as in pandas, but a repeated
+/// name that the program may read is an error (D300).
 fn column_names(data: &Data, header: &Line) -> Result<BTreeMap<u32, String>> {
     let is_declared = |name: &str| data.columns.iter().any(|column| column.source == name);
     let mut names = BTreeMap::new();

@@ -51,7 +51,8 @@ fn first_cell_without_value(
     let mut first_row = None;
     while let Some(cell) = cells.next_cell_with_formula_metadata()? {
         let (row, column) = cell.pos;
-        if row.saturating_sub(*first_row.get_or_insert(row)) as usize > rows {
+        let header_row = *first_row.get_or_insert(row);
+        if row.saturating_sub(header_row) as usize > rows {
             break;
         }
 
