@@ -23,8 +23,10 @@ impl<'a> LatentAttention<'a> {
         LatentAttention { attention, op, up: Linear::new(&op.up, params) }
     }
 
-    /// Builds the input of [`AttentionOp::cached`] from the block's activations `values`. The result is `[rows, (heads
-    /// + 2) · dim]`: the absorbed query of each head, one shared key, and a value that stays zero.
+    /// Builds the input of [`AttentionOp::cached`] from the block's activations `values`.
+    ///
+    /// The result is `[rows, (heads + 2) · dim]`: the absorbed query of each head, one shared key, and a value that
+    /// stays zero.
     pub fn absorb(&self, values: &[Tensor]) -> Tensor {
         let op = self.op;
         let shape = self.attention.cached().shape;
