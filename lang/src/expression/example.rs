@@ -40,7 +40,8 @@ struct Iterations {
     total: u32,
 }
 
-/// Reads the examples of a text. A line that calls its function but has another form gives a diagnostic; prose gives nothing.
+/// Reads the examples in the comments above each function. A malformed example gives a diagnostic if it contains a call
+/// of its function; otherwise it is taken for prose and skipped.
 pub fn examples(id: FileId, source: &Source) -> Vec<Result<Example, Box<Diagnostic>>> {
     // A marker in lower case, or in the middle of a line, is found too, so that it gets a hint.
     let has_marker = |text: &str| text.contains(MARKER) || text.contains("example:");
@@ -74,7 +75,7 @@ impl Example {
         let program = Request { name: &source.name, text: &source.text, overrides: &[], load };
         let mut compiled = compile_in_program(&self.expression, &program, &[], &self.inputs)
             .map_err(|(_, errors)| self.not_evaluated(&errors))?;
-        // The params are folded, and may hold secrets.
+        // The params' values are already folded into the expressions. Drop their list, which may hold secrets.
         compiled.graph.params.clear();
 
         let Iterations { shown, total } = self.iterations.clone().unwrap_or(Iterations { shown: 1..=1, total: 1 });
@@ -111,7 +112,8 @@ impl Example {
     }
 }
 
-/// Reads the example that begins with the first of these lines. It ends with the line that completes it.
+/// Reads the example that begins with the first of these comment lines. An example can span lines, so they are appended
+/// one by one until the text parses. Returns `None` for prose.
 fn read(function: &str, lines: &[Comment], source: &Source) -> Option<Result<Example, Box<Diagnostic>>> {
     let start = lines[0].span;
     let mut text = String::new();
@@ -136,7 +138,7 @@ fn read(function: &str, lines: &[Comment], source: &Source) -> Option<Result<Exa
 
 /// Parses a text that begins at `start`. `None` if it lacks the form of an example.
 fn parse(function: &str, text: &str, start: Span) -> Option<Result<Example, String>> {
-    // Prose and code alternate.
+    // Splitting at backticks puts prose at even indices and code at odd ones.
     let parts = Vec::from_iter(text.split('`'));
     let span_of = |index: usize| {
         let lo = start.lo as usize + parts[..index].iter().map(|part| part.len() + 1).sum::<usize>();
@@ -146,7 +148,9 @@ fn parse(function: &str, text: &str, start: Span) -> Option<Result<Example, Stri
 
     let mut words = opening.iter().step_by(2).flat_map(|prose| prose.split([' ', '\t', ',']));
     let has_only_inputs = words.all(|word| matches!(word, "" | MARKER | "with" | "With" | "and"));
-    if opening.len().is_multiple_of(2) || !has_only_inputs || !(ending.trim().is_empty() || ending.starts_with('.')) {
+    let has_unclosed_backtick = opening.len().is_multiple_of(2);
+    let ends_sentence = ending.trim().is_empty() || ending.starts_with('.');
+    if has_unclosed_backtick || !has_only_inputs || !ends_sentence {
         return None;
     }
 
@@ -201,7 +205,8 @@ fn agrees(actual: &Value, expected: &Value, largest: f64) -> bool {
     }
     let Some((actual, expected)) = actual.as_f64().zip(expected.as_f64()) else { return actual == expected };
 
-    // Three decimals alone would accept any learning rate.
+    // Numbers must agree to three decimals. That would accept any tiny value, such as a wrong learning rate, so the
+    // tolerance is also at most 5 % of the largest expected number.
     let tolerance = if largest == 0.0 { 1e-9 } else { (0.05 * largest).min(1e-3) };
     (actual - expected).abs() <= tolerance + 1e-9 * expected.abs()
 }

@@ -72,7 +72,10 @@ fn infer_elem(value: &Value, axes: &[&str], depth: usize, elem: &mut Option<Elem
             }
             Value::Object(_) => return Err("contains an object".into()),
         };
-        if leaf_elem.is_some_and(|leaf_elem| *elem.get_or_insert(leaf_elem) != leaf_elem) {
+        if elem.is_none() {
+            *elem = leaf_elem;
+        }
+        if leaf_elem.is_some() && leaf_elem != *elem {
             return Err("mixes numbers, text and booleans".into());
         }
         return Ok(());

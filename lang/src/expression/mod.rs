@@ -1,4 +1,7 @@
 //! Pure expressions over given inputs, outside a run: those of `rlhf eval`, and the examples in comments.
+//!
+//! Inputs are nested lists. An axis whose lists differ in length is a *sequence* (or *ragged*) axis, like the tokens of
+//! responses. An axis of uniform length could be a sequence or a fixed-size group, and its use decides which.
 
 pub mod example;
 mod input;
@@ -112,14 +115,17 @@ pub(crate) enum IndexedAxis {
 }
 
 impl Context<'_> {
+    /// Compiles with `index` over tokens, and if that fails, over a group. If both fail, returns the first errors.
     fn compile(&self, text: &str) -> Result<Expression, Errors> {
         let along_tokens = self.compile_with(text, IndexedAxis::Tokens);
         along_tokens.or_else(|errors| self.compile_with(text, IndexedAxis::Group).map_err(|_| errors))
     }
 
+    /// Compiles repeatedly, to find out which axes are sequences. An axis of uniform length starts as fixed-size.
+    /// Lowering lists in `sema.sequences` those that have to be sequences, and the next attempt declares them so.
     fn compile_with(&self, text: &str, indexed_axis: IndexedAxis) -> Result<Expression, Errors> {
         let mut ragged: Vec<String> = vec![];
-        // Every round turns at least one more axis into a sequence.
+        // Each retry turns at least one more axis into a sequence, so the number of axes bounds the retries.
         for _ in 0..=self.inputs.iter().map(|input| input.axes.len()).sum::<usize>() {
             let mut sema = Sema::new("expression", self.load);
             sema.is_standalone = true;
@@ -127,9 +133,9 @@ impl Context<'_> {
             let value = self.lower(&mut sema, text, &ragged);
 
             if sema.sequences.is_empty() {
-                return match value.filter(|_| !sema.failed()) {
-                    Some(value) => Ok(Expression { graph: sema.graph, value, sources: sema.sources }),
-                    None => Err((sema.sources, sema.diagnostics)),
+                return match value {
+                    Some(value) if !sema.failed() => Ok(Expression { graph: sema.graph, value, sources: sema.sources }),
+                    _ => Err((sema.sources, sema.diagnostics)),
                 };
             }
             ragged.extend(sema.sequences.iter().map(|axis| sema.graph.axis(*axis).name.clone()));
@@ -137,10 +143,11 @@ impl Context<'_> {
         Err((Sources::default(), vec![]))
     }
 
+    /// Brings the program, the imports and the inputs into scope, then parses and lowers the expression.
     fn lower(&self, sema: &mut Sema, text: &str, ragged: &[String]) -> Option<ExprRef> {
         // The expression is file 0, so that errors in functions are reported at its calls. The program is module 0.
         let id = sema.sources.add(Source::new("expression", text));
-        let whole = Span::new(id, 0, text.len());
+        let text_span = Span::new(id, 0, text.len());
         let missing_params = self.program.map(|program| sema.open_program(program, self.param_inputs));
         let module = sema.adopt("expression", empty_file(id));
         if self.program.is_none() {
@@ -149,14 +156,14 @@ impl Context<'_> {
 
         sema.modules[module].names = sema.modules[0].names.clone();
         for path in self.uses {
-            sema.use_all(module, path, whole);
+            sema.use_all(module, path, text_span);
         }
         sema.diagnostics.retain(|diagnostic| diagnostic.level == Level::Error);
 
         let (parsed, diagnostics) = crate::syntax::parse_expression(id, text);
         sema.diagnostics.extend(diagnostics);
         let mut env = Env::of(module);
-        declare_inputs(sema, &mut env, self.inputs, ragged, whole)?;
+        declare_inputs(sema, &mut env, self.inputs, ragged, text_span)?;
         let value = sema.val(&parsed, &mut env).and_then(|val| match val {
             Val::Prompt(messages) => Some(messages),
             val => sema.as_expr(val, &parsed),
@@ -169,9 +176,9 @@ impl Context<'_> {
 }
 
 /// Declares each input as a value, and each of its axes as a name.
-fn declare_inputs(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], whole: Span) -> Option<()> {
+fn declare_inputs(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], text_span: Span) -> Option<()> {
     for input in inputs {
-        let name = ast::Name { text: input.name.clone(), span: whole };
+        let name = ast::Name { text: input.name.clone(), span: text_span };
         let mut axes: Vec<AxisId> = vec![];
         for (index, (axis, length)) in input.axes.iter().enumerate() {
             let is_last = index + 1 == input.axes.len();
@@ -188,7 +195,7 @@ fn declare_inputs(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[St
                     format!("`{axis}` of `{}` is a sequence, so it must be the innermost axis", input.name),
                 ));
             }
-            axes.push(input_axis(sema, env, &input.name, axis, size, &axes, whole)?);
+            axes.push(input_axis(sema, env, &input.name, axis, size, &axes, text_span)?);
         }
 
         if env.find(&name.text).is_some() {
@@ -196,14 +203,15 @@ fn declare_inputs(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[St
         }
 
         let ty = Type { elem: input.elem, axes };
-        let value = sema.value(&input.name, ty.clone(), whole);
-        let expr = sema.emit(Op::Value(value), vec![], ty, whole);
+        let value = sema.value(&input.name, ty.clone(), text_span);
+        let expr = sema.emit(Op::Value(value), vec![], ty, text_span);
         env.push(&name, Val::Expr(expr), LocalKind::Argument);
     }
     Some(())
 }
 
-/// The axis of that name, which all inputs share.
+/// Declares an axis on its first use, and checks later inputs against that declaration. `outer` holds the input's axes
+/// before this one.
 fn input_axis(
     sema: &mut Sema,
     env: &mut Env,
@@ -211,7 +219,7 @@ fn input_axis(
     axis: &str,
     size: AxisSize,
     outer: &[AxisId],
-    whole: Span,
+    text_span: Span,
 ) -> Option<AxisId> {
     let existing = env.find(axis).map(|l| l.val.clone());
     let id = match existing {
@@ -220,8 +228,8 @@ fn input_axis(
                 AxisSize::Ragged(_) => outer.to_vec(),
                 _ => vec![],
             };
-            let id = sema.new_axis(axis, size, parents, whole);
-            let name = ast::Name { text: axis.into(), span: whole };
+            let id = sema.new_axis(axis, size, parents, text_span);
+            let name = ast::Name { text: axis.into(), span: text_span };
             env.push(&name, Val::Axis(id), LocalKind::Axis);
             return Some(id);
         }
@@ -256,7 +264,7 @@ fn input_axis(
             Some(id)
         }
         (AxisSize::Fixed(_), AxisSize::Ragged(_)) => {
-            // The first input happened to be uniform.
+            // An earlier input happened to have uniform lengths. Ask for a retry with this axis as a sequence.
             sema.sequences.insert(id);
             Some(id)
         }

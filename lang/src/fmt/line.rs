@@ -1,8 +1,12 @@
 //! Formatting of one item head or statement: spacing and line breaking.
+//!
+//! Such a head or statement is called a *piece*, and `start..end` is always a range of token indices. A *group* is a
+//! pair of brackets with their content. It is printed either *flat*, on one line, or *broken*, with one element per
+//! line.
 
 use super::WIDTH;
 use super::print::Printer;
-use crate::syntax::tokens::{Tokens, is_hard};
+use crate::syntax::tokens::{Tokens, is_reserved};
 
 /// A line with more bracket groups than this has all of them broken at once.
 const MANY_GROUPS: usize = 40;
@@ -12,7 +16,7 @@ const MANY_GROUPS: usize = 40;
 struct Piece {
     /// The piece's first token.
     first: usize,
-    /// The width of the name before `=`, for a binding of a block.
+    /// For a binding, the width to which its name is padded so that adjacent `=` signs line up; otherwise `None`.
     pad: Option<usize>,
 }
 
@@ -37,6 +41,7 @@ impl Printer<'_, '_> {
 
     /// Prints a long `log` with one metric per line.
     fn print_metrics(&mut self, piece: Piece, start: usize, end: usize, indent: usize) {
+        // Split at the commas, with `log` standing in for an opening bracket.
         let metrics = parts(self.tokens, Group { open: start, close: end });
         let inner_indent = indent + "log ".len();
         self.out.push_str("log ");
@@ -49,7 +54,8 @@ impl Printer<'_, '_> {
         }
     }
 
-    /// Prints `start..end`; `tail` columns follow on the same line.
+    /// Prints `start..end`, and breaks groups if it does not fit. `tail` is the number of columns to leave free at the
+    /// end of the line, for a comma.
     fn print_tokens(&mut self, piece: Piece, start: usize, end: usize, indent: usize, tail: usize) {
         if end <= start {
             return;
@@ -126,6 +132,7 @@ impl Printer<'_, '_> {
 
         let (mut broken, mut flat): (Vec<Group>, Vec<Group>) =
             groups(tokens, start, end).into_iter().partition(|group| has_comment(group));
+        // An empty pair of brackets has nothing to break.
         flat.retain(|group| group.close > group.open + 1);
         if flat.len() > MANY_GROUPS {
             broken.append(&mut flat);
@@ -246,7 +253,7 @@ fn has_space_before(tokens: &Tokens, piece: Piece, i: usize) -> bool {
         (_, "..") => !after_value,
         ("..", "=") => true,
         ("..", _) => false,
-        (_, "(") => !tokens.is_word(before) || is_hard(left) || is_keyword(tokens, piece, before),
+        (_, "(") => !tokens.is_word(before) || is_reserved(left) || is_keyword(tokens, piece, before),
         (_, "[") => !after_value,
         _ => true,
     }
@@ -259,7 +266,8 @@ fn is_prefix(tokens: &Tokens, piece: Piece, i: usize) -> bool {
 
 /// Whether the word at `i` is used as a keyword rather than as a name.
 fn is_keyword(tokens: &Tokens, piece: Piece, i: usize) -> bool {
-    if piece.pad.is_some() {
+    let is_binding = piece.pad.is_some();
+    if is_binding {
         return false;
     }
 
@@ -267,6 +275,8 @@ fn is_keyword(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     if i == piece.first {
         return matches!(word, "minimize" | "assert" | "return");
     }
+    // These words are valid names too, so they are keywords only past the tokens where names stand: after `param name
+    // :`, `rows D = B` and `step over data`.
     match tokens.at(piece.first) {
         "param" => word == "in" && i > piece.first + 2,
         "rows" => word == "where" && i > piece.first + 3,

@@ -28,7 +28,8 @@ pub fn format(text: &str) -> Formatted {
     let parsed = parse_with_layout(FileId(0), text);
     let mut out = print::program(&parsed);
     let has_errors = !parsed.diagnostics.is_empty();
-    // Reindenting around a broken piece can change its extent; such a text is left unchanged.
+    // Leave the text unchanged if printing lost a token or is not idempotent. Error recovery reads indentation, so
+    // reindenting around a syntax error can change how the text parses.
     if !same_words(&parsed, &out) || (has_errors && !is_fixed_point(&out)) {
         out = text.to_string();
     }

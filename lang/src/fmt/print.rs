@@ -1,4 +1,7 @@
 //! Items, blocks, comments and blank lines.
+//!
+//! The printer walks the parser's *pieces*, the items and statements. Comments are not part of them, but are kept in a
+//! list in source order. Before each piece, the printer emits the comments that precede it.
 
 use crate::syntax::parse::{Node, Parsed};
 use crate::syntax::tokens::Tokens;
@@ -112,7 +115,9 @@ impl Printer<'_, '_> {
         gap.bytes().filter(|b| *b == b'\n').count() > 1
     }
 
-    /// Prints the comments before `offset`; returns whether any was on its own line.
+    /// Prints the comments before `offset`, and advances `position`, the source offset printed so far. Returns whether
+    /// any comment was put on its own line. `has_output` says whether the block has a line yet; a block never begins
+    /// with a blank line.
     fn print_comments_before(&mut self, offset: usize, position: &mut usize, indent: usize, has_output: bool) -> bool {
         let mut started_line = false;
         while let Some(comment) = self.tokens.comments.get(self.comment) {
@@ -136,6 +141,7 @@ impl Printer<'_, '_> {
         started_line
     }
 
+    /// Marks the comments before `offset` as printed, because they were copied as part of a verbatim piece.
     fn skip_comments(&mut self, offset: usize) {
         let comments = &self.tokens.comments;
         let inside = |c: &crate::syntax::ast::Comment| (c.span.lo as usize) < offset;

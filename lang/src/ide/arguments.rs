@@ -33,6 +33,7 @@ impl Candidates<'_> {
         } else {
             let entries = reference::entries().iter();
             let entry = entries.filter(|e| e.name == call.callee);
+            // A name such as `log` has several entries. Prefer one that is a call.
             let entry = entry.max_by_key(|e| !e.arguments().is_empty());
             for argument in entry.map(Entry::arguments).unwrap_or_default() {
                 params.push((argument.label.into(), argument.rest.into()));
@@ -43,6 +44,7 @@ impl Candidates<'_> {
             Some(l) => params.iter().find(|(name, _)| name == l),
             None => params.get(call.index),
         };
+        // The prefix matches the types `axis` and `axes`.
         let takes_axis = current.is_some_and(|(_, rest)| rest.starts_with("ax"));
         if takes_axis {
             self.operand_axes(call);
@@ -50,7 +52,7 @@ impl Candidates<'_> {
         if call.label.as_deref() == Some("with") {
             let environments = document.compiled.facts.rewards.iter().filter(|r| r.turns.is_some());
             for id in environments.filter_map(|r| document.names.item(&r.name)) {
-                self.def(id, 0);
+                self.push_def(id, 0);
             }
         }
 
@@ -85,9 +87,10 @@ impl Candidates<'_> {
     /// Completes the axes of a call's first argument, or all axes in scope if they are unknown.
     fn operand_axes(&mut self, call: &Call) {
         let document = self.document;
+        // These two functions are offered the token axes in scope, whatever their first argument is.
         let ragged_only = call.callee == "at_last" || call.callee == "index";
         let mut axes: Vec<AxisId> = vec![];
-        if let Some((lo, hi)) = call.first.filter(|_| !ragged_only) {
+        if !ragged_only && let Some((lo, hi)) = call.first {
             let span = Span { lo, hi, ..self.replace };
             axes = match document.value(span) {
                 Some(ty) => ty.axes.clone(),
@@ -106,7 +109,7 @@ impl Candidates<'_> {
                 };
                 let fits = def.kind == DefKind::Axis && (is_ragged || !ragged_only);
                 if fits && !listed.contains(&def.name) {
-                    self.def(id, 0);
+                    self.push_def(id, 0);
                 }
             }
             return;

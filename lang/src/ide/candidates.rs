@@ -1,4 +1,8 @@
 //! The completions of each context.
+//!
+//! Each public method adds the candidates for one kind of cursor position. A candidate's *rank* orders the list, with 0
+//! first. In an expression the order is: local names, the file's other names, model calls and the prelude, operators,
+//! keywords, and last the library functions that still need an import.
 
 use crate::facts::NameKind;
 use crate::reference::{self, Chapter, Entry};
@@ -297,6 +301,7 @@ impl<'d> Candidates<'d> {
         }
     }
 
+    /// What the name that ends at the offset `dot` is bound to.
     fn bound_before(&self, dot: u32) -> Option<&'d NameKind> {
         let id = self.named_before(dot)?;
         self.document.meaning(self.document.names.def(id).span)
@@ -313,7 +318,7 @@ impl<'d> Candidates<'d> {
         visible.into_iter().find(|d| names.def(*d).name == word)
     }
 
-    /// Whether the value of a binding is a call of this verb.
+    /// Whether the name that ends at the offset `dot` is bound to a call of `verb`, as in `v = value(…)`.
     fn is_call_of(&self, verb: &str, dot: u32) -> bool {
         let Some(id) = self.named_before(dot) else {
             return false;
@@ -321,12 +326,14 @@ impl<'d> Candidates<'d> {
         self.is_bound_to(&self.document.names.def(id).span, verb)
     }
 
+    /// Whether a rollout comes from `answer(…)`, and so was not sampled.
     fn is_answer(&self, name: &str) -> bool {
         let defs = self.document.names.defs.iter();
         let mut bound = defs.filter(|d| d.kind == DefKind::Binding && d.name == name);
         bound.any(|d| self.is_bound_to(&d.span, "answer"))
     }
 
+    /// Whether the source text after a name reads `= verb`.
     fn is_bound_to(&self, name: &Span, verb: &str) -> bool {
         let rest = self.document.text_after(*name);
         let value = rest.strip_prefix('=').unwrap_or_default().trim_start();
@@ -339,12 +346,13 @@ impl<'d> Candidates<'d> {
         for id in names.visible(self.replace.lo) {
             let kind = kind_of(names.def(id).kind);
             if kinds.contains(&kind) {
-                self.def(id, 0);
+                self.push_def(id, 0);
             }
         }
     }
 
-    pub(super) fn def(&mut self, id: DefId, rank: u8) {
+    /// Adds a name that this file defines or imports, with its type or signature and its documentation.
+    pub(super) fn push_def(&mut self, id: DefId, rank: u8) {
         let document = self.document;
         let def = document.names.def(id);
         let meaning = document.meaning(def.span);
@@ -402,7 +410,7 @@ impl<'d> Candidates<'d> {
                 DefKind::Data => continue,
                 _ => 3,
             };
-            self.def(id, rank);
+            self.push_def(id, rank);
         }
 
         let block = document.names.block(at).map(|b| b.place);
@@ -493,7 +501,7 @@ impl<'d> Candidates<'d> {
         let names = &self.document.names;
         for (i, def) in names.defs.iter().enumerate() {
             if matches!(def.kind, DefKind::Binding | DefKind::Model) {
-                self.def(DefId(i), 0);
+                self.push_def(DefId(i), 0);
             }
         }
     }

@@ -1,6 +1,9 @@
 //! The completion context at the cursor, from the tokens before it.
 //!
 //! The text at the cursor is rarely complete, so this uses tokens rather than the tree.
+//!
+//! Throughout, `head` is the index of the first token of the top-level item around the cursor, and `item` is that
+//! token's text, such as `step`. The innermost bracket that is still open decides which rules apply.
 
 use crate::source::FileId;
 use crate::syntax::tokens::{Token, TokenKind, Tokens};
@@ -153,13 +156,16 @@ impl Context {
 /// An open bracket before the cursor.
 #[derive(Clone, Copy)]
 struct OpenBracket {
+    /// The bracket's token index.
     open: usize,
+    /// The bracket itself: `(`, `[` or `{`.
     mark: u8,
 }
 
+/// Classifies the cursor's position from the tokens before it.
 struct Reader<'a, 't> {
     tokens: &'a Tokens<'t>,
-    /// The first token that is not before the cursor's word.
+    /// The number of tokens before the cursor's word.
     before: usize,
     /// The start of the cursor's word.
     lo: usize,
@@ -316,6 +322,7 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
+    /// The context directly inside `{ … }`: an import list, columns, a plan or a block of statements.
     fn in_braces(&self, item: &str, head: usize, brackets: &[OpenBracket]) -> Context {
         let last = self.token_before(1);
         let braces = brackets.iter().filter(|f| f.mark == b'{').count();
@@ -342,6 +349,7 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
+    /// The context within a block of statements; `body` is the block's keyword.
     fn in_body(&self, body: &'static str) -> Context {
         let last = self.token_before(1);
         if (self.is_line_start() && !self.continues_line()) || matches!(last, "{" | ";") {
@@ -365,6 +373,7 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
+    /// Like `begins_statement`, but also accepts a keyword after which no word has been typed yet.
     fn begins_or_opens(&self, i: usize) -> bool {
         self.begins_statement(i) || STATEMENTS.contains(&self.tokens.at(i))
     }
@@ -399,6 +408,7 @@ impl<'t> Reader<'_, 't> {
         )
     }
 
+    /// The path between `use` and the `{` at token `open`, without quotes.
     fn path(&self, head: usize, open: usize) -> String {
         let mut path = String::new();
         for i in head + 1..open {
@@ -407,6 +417,7 @@ impl<'t> Reader<'_, 't> {
         path.trim_matches('"').to_string()
     }
 
+    /// The context directly inside `( … )` or `[ … ]`: a signature, a list of axes or a call's arguments.
     fn in_brackets(&self, item: &str, head: usize, brackets: &[OpenBracket]) -> Context {
         let last = self.token_before(1);
         let Some(bracket) = brackets.last() else {
@@ -450,6 +461,7 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
+    /// Describes the innermost call around the cursor, by scanning its arguments up to the cursor.
     fn call(&self, brackets: &[OpenBracket]) -> Option<Call> {
         let at = brackets.iter().rposition(|f| f.mark == b'(')?;
         // Only a list may be open between the call and the cursor.
@@ -507,6 +519,7 @@ impl<'t> Reader<'_, 't> {
         Some(call)
     }
 
+    /// The labels of the call's arguments that follow the cursor.
     fn labels_after(&self) -> Vec<String> {
         let mut labels = vec![];
         let mut depth = 0usize;

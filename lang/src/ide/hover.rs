@@ -1,4 +1,7 @@
 //! Hover information for names, keywords and expressions.
+//!
+//! The `describe` methods that return two strings give a hover's code, then its documentation. A *mention* is one
+//! occurrence of a name in the text.
 
 use crate::facts::NameKind;
 use crate::graph::{AxisId, AxisSize, ModelKind, RolloutId};
@@ -151,7 +154,7 @@ impl Document {
             return format!("axis {name}");
         };
         match axis.size {
-            AxisSize::Vocabulary(most) => most
+            AxisSize::Vocabulary(top_k) => top_k
                 .map_or(format!("axis {name}: the vocabulary"), |k| format!("axis {name}: the {k} likeliest tokens")),
             AxisSize::Steps(_) => format!("axis {name}: a row per step"),
             AxisSize::Fixed(n) => format!("axis {name}: {n}"),
@@ -290,6 +293,7 @@ impl Document {
         text.get(span.hi as usize..).unwrap_or_default().trim_start()
     }
 
+    /// Describes an argument's label. `head` begins with the function or keyword that takes the argument.
     fn describe_label(&self, span: Span, head: Span) -> Option<(String, String)> {
         let label = self.text(span);
         if let Some((_, function)) = self.called(head) {

@@ -41,8 +41,9 @@ use names::{Def, Mention, Names, Target};
 pub struct Document {
     compiled: Compiled,
     names: Names,
-    /// Indices into the facts, by span.
+    /// For the span of a name, its index in `compiled.facts.names`, where the compiler records what it resolved to.
     meanings: HashMap<Span, usize>,
+    /// For the span of an expression, its index in `compiled.facts.values`, which holds its type.
     values: HashMap<Span, usize>,
     /// Full trees of the standard library's modules, parsed on demand; compiling parses only the called functions.
     standard: Vec<(FileId, OnceCell<ast::File>)>,

@@ -1,7 +1,7 @@
 //! Definitions and mentions of names, from the tree alone.
 //!
-//! The facts cover only the code that lowering reached. This index also resolves names in uncalled functions and next
-//! to syntax errors.
+//! A *mention* is one occurrence of a name. The compiler's own table of names, in `facts.rs`, covers only the code that
+//! it lowered. This index also resolves names in uncalled functions and next to syntax errors.
 
 use crate::source::Span;
 use crate::syntax::ast::{File, ItemKind, Name};
@@ -148,6 +148,7 @@ impl Names {
 
     /// The definitions in scope at an offset, without shadowed ones.
     pub fn visible(&self, offset: u32) -> Vec<DefId> {
+        // Of all columns, only those of the dataset that the enclosing block iterates over are in scope.
         let data_item = self
             .blocks
             .iter()

@@ -3,7 +3,7 @@
 use crate::reference::{self, Chapter};
 use crate::source::Span;
 use crate::syntax::ast::ItemKind;
-use crate::syntax::tokens::is_hard;
+use crate::syntax::tokens::is_reserved;
 
 use super::names::{Def, DefId, DefKind, Target};
 use super::{Document, library};
@@ -72,7 +72,8 @@ impl Document {
         }
     }
 
-    /// Whether another text finds a definition by its name: a setting's default, or a part of a task.
+    /// Whether another file relies on the definition's name. That holds for a param that an imported file declares too,
+    /// and for the fixed names, such as `prompt` and `score`, by which a task and an algorithm are joined.
     fn is_shared(&self, def: &Def) -> bool {
         let Some(task) = self.compiled.task else { return false };
         let mut others = self.compiled.libraries.iter().flat_map(|file| &file.items);
@@ -98,7 +99,7 @@ impl Document {
             ));
         }
 
-        if is_hard(to) {
+        if is_reserved(to) {
             return Err(format!("`{to}` is a keyword"));
         }
         let built_in = reference::builtin(to).is_some_and(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb));

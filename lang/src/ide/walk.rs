@@ -1,4 +1,7 @@
 //! The walk that finds definitions and mentions.
+//!
+//! A *mention* is one occurrence of a name. There are two passes: `declare` defines the top-level names, then `item`
+//! visits each item, defines its locals and resolves each mention in the current scope.
 
 use std::collections::HashMap;
 
@@ -16,6 +19,7 @@ pub(super) struct Walk<'f> {
     file: &'f File,
     text: &'f str,
     pub(super) names: Names,
+    /// The top-level definitions, by name.
     items: HashMap<String, DefId>,
     /// Locals in scope, innermost last.
     scope: Vec<DefId>,
@@ -23,6 +27,7 @@ pub(super) struct Walk<'f> {
     data: Vec<DefId>,
     /// The step's bindings, which the plan refers to.
     step: Vec<DefId>,
+    /// The kind of block that the walk is in.
     place: VersionRead,
     /// The index of the current item.
     index: usize,
@@ -218,7 +223,7 @@ impl<'f> Walk<'f> {
 
         let is_argument = |d: &Def| d.kind == DefKind::Argument;
         for param in &f.params {
-            // Declared already; a function has few arguments.
+            // `declare` has defined the arguments already, so they only need to be brought into scope.
             let at = self.names.defs.iter().position(|d| is_argument(d) && d.span == param.name.span);
             self.scope.extend(at.map(DefId));
         }
@@ -268,6 +273,8 @@ impl<'f> Walk<'f> {
         }
     }
 
+    /// Records an axis bracket such as `[G: 8, T]`. A known name without a size is a mention. Any other defines an
+    /// axis, which is in scope from the offset `from`.
     fn binders(&mut self, binders: &[AxisBinder], from: u32) {
         for binder in binders {
             match &binder.size {
@@ -446,6 +453,7 @@ impl<'f> Walk<'f> {
         self.mention(label.span, target);
     }
 
+    /// Resolves a name: first among the locals, then the columns in scope, then the top-level items.
     fn find(&self, name: &str) -> Option<DefId> {
         let named = |d: &&DefId| self.names.def(**d).name == name;
         if let Some(local) = self.scope.iter().rev().find(named) {

@@ -20,6 +20,8 @@ impl Allow {
         RULES.iter().any(|rule| rule.code == self.code && rule.is_retired())
     }
 
+    /// Whether the comment silences `code`. The trial (M145) replaced the retired rules, so allowing one of those
+    /// allows M145.
     fn covers(&self, code: &str) -> bool {
         self.code == code || code == Code::FailedTrial.as_str() && self.is_retired()
     }
@@ -58,14 +60,11 @@ pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>
             );
         }
 
-        // Graph rules do not run after errors, and data rules run elsewhere. Released programs allow M112 at token
-        // means, where it is not reported.
+        // Released programs allow M112 and retired codes on lines where nothing is reported any more.
         let is_exempt = comment.code == Code::LengthWeightedLoss || comment.is_retired();
-        if !comment.used
-            && !is_exempt
-            && !has_errors
-            && !RULES.iter().any(|r| r.code == comment.code && r.is_reported_later())
-        {
+        // Graph rules do not run after errors, and some rules run only after compiling.
+        let may_be_needed = has_errors || RULES.iter().any(|r| r.code == comment.code && r.is_reported_later());
+        if !comment.used && !is_exempt && !may_be_needed {
             kept.push(
                 Diagnostic::warning(
                     Code::UselessAllow,

@@ -2,6 +2,10 @@
 //! live values of each `train`.
 //!
 //! A value is *live* if the `train` block recomputes it, with gradients, for every update.
+//!
+//! A *value* is a named result of a graph node, and an *expression* computes with values. A *member* is a value that
+//! belongs to a rollout, such as `roll.text`. The *users* of an expression are the expressions that have it as an
+//! operand.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +63,7 @@ impl<'g> Analysis<'g> {
             ranges: OnceCell::new(),
         };
 
-        // `latest` may read a rollout above the call that samples it.
+        // Record the sampling calls first, because `latest` may read a rollout before the call that samples it.
         graph
             .kinds()
             .filter(|kind| matches!(kind, NodeKind::Generate { .. }))
@@ -300,6 +304,7 @@ impl<'g> Analysis<'g> {
     /// The source text of an expression; `None` inside a library function or a built-in one.
     pub(super) fn source_text(&self, e: ExprRef) -> Option<&'g str> {
         let span = self.graph.expr(e).span;
+        // The expressions inside an inlined function have the span of the call, and so share it with their users.
         let is_inner = self.users[e.0 as usize]
             .iter()
             .map(|user| self.graph.expr(*user))
@@ -316,8 +321,8 @@ impl<'g> Analysis<'g> {
 
     /// Whether a value is a member of a rollout that a model sampled.
     pub(super) fn is_sampled(&self, v: ValueId) -> bool {
-        let maker = self.producers.get(&v).map(|id| &self.graph.dag.node(*id).kind);
-        matches!(maker, Some(NodeKind::Generate { .. } | NodeKind::Select { .. }))
+        let producer = self.producers.get(&v).map(|id| &self.graph.dag.node(*id).kind);
+        matches!(producer, Some(NodeKind::Generate { .. } | NodeKind::Select { .. }))
     }
 
     /// The number of updates that a `train` makes on one rollout.
@@ -405,7 +410,7 @@ impl<'g> Analysis<'g> {
             let has_logp = pass.outputs.iter().any(|(o, _)| *o == ForwardOutput::Logp);
             has_logp && self.is_sampler(train.model, pass.rollout)
         };
-        train.forwards.iter().find(scores_own_samples).filter(|_| reads_reward)
+        if reads_reward { train.forwards.iter().find(scores_own_samples) } else { None }
     }
 
     /// The passes of a policy gradient over stale samples, each with the call that sampled.

@@ -2,6 +2,8 @@
 //!
 //! The rule ensures that a plan can split a loss into micro-batches of rows without an extra pass: if the loss is
 //! linear in every mean or sum over the rows, the micro-batch gradients add up to the full gradient.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
@@ -24,7 +26,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let over_rows = matches!(&expr.op, Op::Reduce { axes, .. } if axes.contains(&rows));
             let reduced_args: Vec<bool> = expr.args.iter().map(|a| row_reduced[a.0 as usize]).collect();
             let reduces_live_rows = over_rows && is_live(&expr.args[0]);
-            if expr.op == Op::Stop || !reduces_live_rows && !reduced_args.contains(&true) {
+            let contains_row_reduction = reduces_live_rows || reduced_args.contains(&true);
+            if expr.op == Op::Stop || !contains_row_reduction {
                 continue;
             }
             row_reduced[e.0 as usize] = true;
@@ -39,7 +42,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 Op::Select => !is_live(&expr.args[0]),
                 _ => false,
             };
-            if is_linear && !expr.ty.axes.contains(&rows) {
+            // In `x - mean(x, B)` every row needs the mean of all rows, although the subtraction is linear.
+            let is_broadcast_to_rows = expr.ty.axes.contains(&rows);
+            if is_linear && !is_broadcast_to_rows {
                 continue;
             }
 
@@ -78,6 +83,9 @@ fn over_tokens<'f>(analysis: &'f Analysis, e: ExprRef, rows: AxisId) -> Option<&
         return None;
     };
     let ragged = |a: &&AxisId| matches!(analysis.graph.axis(**a).size, AxisSize::Ragged(_));
-    let tokens = axes.iter().find(ragged).filter(|_| axes.contains(&rows))?;
+    if !axes.contains(&rows) {
+        return None;
+    }
+    let tokens = axes.iter().find(ragged)?;
     Some(analysis.graph.axis(*tokens).name.as_str())
 }

@@ -1,4 +1,7 @@
 //! E027: a rollout that starts in an earlier iteration but depends on results of the current one.
+//!
+//! With some settings of `stale:`, sampling for a batch begins before the iteration that trains on it. The call's rows
+//! and prompts must be known by then, so they can come from dataset columns and states, but not from other calls.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
@@ -42,10 +45,8 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
 
     let selects_rows =
         |e: &_| graph.unfolded(*e).into_iter().any(|e| matches!(graph.expr(e).op, Op::Restrict(_) | Op::Top { .. }));
-    if graph.axis(rows).of.is_some()
-        || !matches!(graph.axis(rows).size, AxisSize::Fixed(_))
-        || exprs.iter().any(selects_rows)
-    {
+    let is_full_batch = graph.axis(rows).of.is_none() && matches!(graph.axis(rows).size, AxisSize::Fixed(_));
+    if !is_full_batch || exprs.iter().any(selects_rows) {
         return error("its rows are selected".into(), "select rows with `where` on the `step` line");
     }
 
@@ -54,11 +55,13 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
         return error(format!("`{}` is read", analysis.value_name(column)), "build the prompt from one dataset");
     }
 
+    // The remaining cases concern a batch that `rounds:` refills after a filter has dropped rows.
     let refill = graph.refill.filter(|refill| refill.rows == rows)?;
     if exprs.iter().flat_map(|e| graph.unfolded(*e)).any(|e| matches!(graph.expr(e).op, Op::Uniform(_))) {
         return error("`rounds:` has decided its random numbers".into(), "remove `uniform` from the prompt");
     }
-    if graph.value(refill.condition).span.lo < node.span.lo {
+    let is_below_filter = graph.value(refill.condition).span.lo < node.span.lo;
+    if is_below_filter {
         return error("`rounds:` has filled the batch".into(), "move the call above `rows`");
     }
     None

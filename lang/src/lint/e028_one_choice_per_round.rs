@@ -1,6 +1,8 @@
 //! E028: under `rounds:`, a statistic over a round's rows selects the tokens that a repeated call reads.
 //!
-//! All rows of a round then share one choice, which can change in the next round.
+//! `rounds:` repeats calls on new rows until enough rows pass a filter; each repetition is a *round*. If a statistic
+//! over the rows decides which response `pick` takes, for example, then all rows of one round share that choice, and
+//! the next round may choose differently.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
@@ -15,9 +17,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             _ => vec![],
         };
         let selections = graph.inputs(node).map(|e| graph.expr(e)).filter(|expr| {
+            let has_token_axis = expr.ty.axes.iter().any(|axis| !graph.axis(*axis).parents.is_empty());
             matches!(expr.op, Op::Pick(_) | Op::Top { .. })
                 && graph.refilled_axis(&expr.ty.axes).is_some()
-                && expr.ty.axes.iter().any(|axis| !graph.axis(*axis).parents.is_empty())
+                && has_token_axis
         });
         choices.extend(selections.map(|expr| expr.args[1]));
         if !choices.into_iter().any(|e| graph.is_round_statistic(e)) {

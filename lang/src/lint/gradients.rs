@@ -10,8 +10,9 @@ use crate::graph::{AxisSize, ExprRef, Op, Reduce, ValueId};
 pub(super) const TOKENS: f64 = 7.3;
 /// The assumed value of every log-probability and score.
 const LOGP: f64 = -0.1;
-/// Step sizes: for the derivative, and for the trend beyond a local minimum such as DiscoPOP's.
+/// The finite-difference step for the local derivative.
 pub(super) const NEAR: f64 = 1e-5;
+/// A large step, which shows the overall trend of a loss that has a local minimum, such as DiscoPOP's.
 pub(super) const FAR: f64 = 5.0;
 
 /// The derivative of `loss` as all elements of a value move together; `None` if it depends on the data.
@@ -25,7 +26,9 @@ pub(super) fn gradient(analysis: &Analysis, loss: ExprRef, variable: ValueId, st
             } else {
                 evaluate(analysis, *e, &values)
             };
-            values.extend(number.map(|number| (*e, number)));
+            if let Some(number) = number {
+                values.insert(*e, number);
+            }
         }
         values.get(&loss).copied()
     };
@@ -44,6 +47,7 @@ fn evaluate(analysis: &Analysis, e: ExprRef, values: &BTreeMap<ExprRef, f64>) ->
         Op::Len(_) => TOKENS,
         Op::Value(v) => match analysis.definition(*v) {
             Some(bound) => *values.get(&bound)?,
+            // A value without a producing node is a model output inside `train`.
             None if analysis.logps.contains_key(v) || !analysis.producers.contains_key(v) => LOGP,
             None if matches!(analysis.member(*v), Some((_, crate::graph::Member::Assistant))) => 1.0,
             None => return None,

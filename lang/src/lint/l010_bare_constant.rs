@@ -4,7 +4,7 @@ use crate::ast::{Arg, Expr, ExprKind, File, ItemKind, Stmt, StmtKind};
 use crate::diag::{Code, Diagnostic, Level};
 use crate::source::{Sources, Span};
 
-/// Reads the tree: in the graph a param and a number are alike.
+/// Reads the syntax tree, because the graph no longer tells a param from a literal number.
 pub(crate) fn check(file: &File, sources: &Sources) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     for item in &file.items {

@@ -1,10 +1,13 @@
 //! L015: more episodes stay open under partial rollouts than `workers:` allows to run.
+//!
+//! A partial rollout is sampled over several iterations, one *slice* in each. Its episodes pause between slices, so
+//! with n slices, the episodes of up to n batches are open at once.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::Node;
 
-/// The limit without `workers:`.
+/// The number of open episodes above which to warn if the environment sets no `workers:`.
 const MANY_PROCESSES: usize = 1024;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {

@@ -8,7 +8,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     for (train, span) in analysis.trains() {
         // M111 covers several updates on one rollout.
-        let Some(pass) = analysis.policy_pass(train).filter(|_| analysis.updates(train) == 1) else {
+        if analysis.updates(train) != 1 {
+            continue;
+        }
+        let Some(pass) = analysis.policy_pass(train) else {
             continue;
         };
 
@@ -16,6 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .origins(train.loss)
             .into_iter()
             .any(|v| analysis.logps.get(&v).is_some_and(|l| l.model != train.model));
+        // A loss that uses `stop` or reduces over the vocabulary is taken to regularise in its own way.
         let is_deliberate = analysis
             .parts(train.loss)
             .into_iter()

@@ -1,4 +1,6 @@
 //! M102: an importance ratio whose denominator is not the policy that sampled the responses.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +87,7 @@ fn clamped_log_ratio(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
     let low = number(1)?;
     let high = number(2)?;
     let around_one = (0.0..1.0).contains(&low) && high > 1.0;
-    analysis.log_ratio(expr.args[0]).filter(|_| around_one)
+    if around_one { analysis.log_ratio(expr.args[0]) } else { None }
 }
 
 /// Whether a ratio is used as a weight: it multiplies a non-constant. Inside a KL it is only added.

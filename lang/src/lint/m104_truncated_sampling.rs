@@ -12,13 +12,19 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let NodeKind::Generate { rollout, sampling, engine, .. } = &node.kind else {
             continue;
         };
+        // `renormalize: true` corrects the bias by truncating in the same way when scoring. That fails if an external
+        // engine applies the filters in another order; `reordered` then names the engine and the filter.
         let reordered =
             engine.as_ref().and_then(|engine| Some((engine.kind.name(), engine.kind.reordered_filter(sampling)?)));
         let is_corrected = sampling.scored_truncation().is_some() && reordered.is_none();
-        let Some(option) = truncation(sampling).filter(|_| !is_corrected) else {
+        if is_corrected {
+            continue;
+        }
+        let Some(option) = truncation(sampling) else {
             continue;
         };
 
+        // Each probability ratio over this rollout: its index, and whether it divides by the sampler's probability.
         let ratios: Vec<(usize, bool)> = analysis
             .graph
             .exprs

@@ -1,4 +1,6 @@
 //! M105: the advantage depends on live values, so the gradient flows through it.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};

@@ -1,4 +1,6 @@
 //! M106: a loss that does not depend on the model it trains.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};

@@ -31,7 +31,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             let tokens = axes.iter().find(|a| graph.origin(**a) == graph.origin(roll.tokens));
             let over_rows = axes.iter().any(|a| graph.origin(*a) == graph.origin(roll.rows));
-            let Some(tokens) = tokens.filter(|_| over_rows && live[e.0 as usize]) else {
+            if !over_rows || !live[e.0 as usize] {
+                continue;
+            }
+            let Some(tokens) = tokens else {
                 continue;
             };
             let AxisSize::Ragged(max) = graph.axis(*tokens).size else {

@@ -19,8 +19,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let Op::Reduce { op: Reduce::Sum, axes, .. } = &expr.op else {
                 continue;
             };
-            let over_tokens = axes.iter().find(|a| graph.origin(**a) == tokens);
-            let Some(axis) = over_tokens.filter(|_| live[e.0 as usize]) else {
+            if !live[e.0 as usize] {
+                continue;
+            }
+            let Some(axis) = axes.iter().find(|a| graph.origin(**a) == tokens) else {
                 continue;
             };
 

@@ -17,8 +17,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 
     for i in 0..analysis.graph.exprs.len() {
         let e = ExprRef(i as u32);
-        let pair = analysis.kl(e).filter(|_| loss_parts.contains(&e));
-        let Some((p, q)) = pair else {
+        if !loss_parts.contains(&e) {
+            continue;
+        }
+        let Some((p, q)) = analysis.kl(e) else {
             continue;
         };
         if p.model != q.model || p.rollout != q.rollout || p.temperature != q.temperature {
@@ -34,7 +36,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let name = analysis.value_name(reference.value);
         let model = analysis.model_name(p.model);
         let span = analysis.graph.value(reference.value).span;
-        if diagnostics.iter().any(|d| d.labels.get(1).is_some_and(|l| l.span == span)) {
+        // The second label of each diagnostic points at its reference.
+        let is_reported = diagnostics.iter().any(|d| d.labels.get(1).is_some_and(|l| l.span == span));
+        if is_reported {
             continue;
         }
 

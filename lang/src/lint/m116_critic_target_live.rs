@@ -1,4 +1,6 @@
 //! M116: the target of a critic depends on the critic as it is trained.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};

@@ -16,8 +16,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         })
     };
 
-    let has_training = analysis.trains().next().is_some();
-    let Some((trained, _)) = loads(|s| s == Scope::Step).next().filter(|_| has_training) else {
+    if analysis.trains().next().is_none() {
+        return vec![];
+    }
+    let Some((trained, _)) = loads(|s| s == Scope::Step).next() else {
         return vec![];
     };
 

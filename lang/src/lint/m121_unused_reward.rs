@@ -38,7 +38,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             NodeKind::Reward { value, .. } => Some(*value).filter(|v| analysis.is_reward(*v)),
             NodeKind::Forward(pass) => pass.outputs.iter().find(|(o, _)| *o == ForwardOutput::Score).map(|(_, v)| *v),
             NodeKind::Generate { rollout, .. } => {
-                // One view of an episode's rewards is enough: the total, or those of its tokens, turns or selections.
+                // An episode's reward can be read as a total, per token, per turn or from a selection of the rollout.
+                // Using any of these is enough, so prefer one that reaches a loss.
                 let views = graph
                     .kinds()
                     .filter(|kind| kind.rollout().and_then(|view| graph.maker(view)?.rollout()) == Some(*rollout));

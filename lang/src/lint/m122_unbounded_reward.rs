@@ -52,8 +52,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     diagnostics
 }
 
-/// Whether an environment is named like functions rather than like a class. Failures of such tools are returned to the
-/// model.
+/// Whether an environment appears to be a set of tool functions, judging by its name not being in CamelCase. A tool's
+/// failure is returned to the model, so such an environment needs no `otherwise`.
 fn names_tools(env: &Reward) -> bool {
     let RewardSource::Python { function, .. } = &env.source else {
         return false;

@@ -56,7 +56,8 @@ fn rounded(rate: f64) -> f64 {
     format!("{rate:.1e}").parse().unwrap_or(rate)
 }
 
-/// The largest value of a schedule at its start, middle and end.
+/// Estimates the peak of a learning-rate schedule from its values at the start, after a tenth, in the middle and at the
+/// end of the run. A run that is measured in epochs is assumed to have 1,000 iterations.
 fn largest(graph: &Graph, e: ExprRef) -> Option<f64> {
     let n = match graph.schedule {
         Schedule::Iterations(n) => n as f64,

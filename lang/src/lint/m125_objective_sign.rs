@@ -1,4 +1,6 @@
 //! M125: a loss that increases with its objective.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
@@ -20,9 +22,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             is_reward && *sign == Sign::Minus
         });
+        if has_negated_reward {
+            continue;
+        }
+
         let added_objective =
             signs.loss.iter().find(|(e, sign)| **sign == Sign::Plus && is_objective(analysis, **e, &signs.live));
-        let Some((e, _)) = added_objective.filter(|_| !has_negated_reward) else {
+        let Some((e, _)) = added_objective else {
             continue;
         };
 
@@ -59,6 +65,7 @@ fn lowered_likelihood(analysis: &Analysis, train: &Train, signs: &Signs, stateme
         .filter(|(e, _)| is_live(e))
         .filter_map(|(e, sign)| Some((analysis.logp(*e)?.rollout, *sign)))
         .filter(|(rollout, _)| is_example(*rollout));
+    // Report only if there is exactly one such log-probability. With two, the loss may be a preference.
     let (Some((rollout, Sign::Plus)), None) = (examples.next(), examples.next()) else {
         return None;
     };

@@ -45,6 +45,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     diagnostics
 }
 
+/// Advice for the likeliest reason why `term` has no gradient: it reads no model output, it divides a probability by
+/// itself, an operation blocks the gradient, or it was computed above `train`.
 fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
     let name = analysis.model_name(train.model);
     let blocked_gradient_help = || {
@@ -89,13 +91,13 @@ fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
 /// Whether training is meant to change a term: it reads an earlier pass of the trained model, or a property of its
 /// responses.
 fn depends_on_policy(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
-    let is_own = |v| match analysis.output(v) {
+    let comes_from_policy = |v| match analysis.output(v) {
         Some((pass, _)) => pass.model == train.model && analysis.producers.contains_key(&v),
         None => analysis.is_sampled(v) && analysis.policy_pass(train).is_some(),
     };
     let is_length =
         |e: &ExprRef| matches!(analysis.graph.expr(*e).op, Op::Len(_)) && analysis.policy_pass(train).is_some();
-    analysis.origins(term).into_iter().any(is_own) || analysis.graph.unfolded(term).iter().any(is_length)
+    analysis.origins(term).into_iter().any(comes_from_policy) || analysis.graph.unfolded(term).iter().any(is_length)
 }
 
 /// The terms of a loss, looking through signs, means and constant factors.

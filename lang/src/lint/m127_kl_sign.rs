@@ -1,4 +1,6 @@
 //! M127: a KL that is rewarded instead of penalised.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
@@ -19,7 +21,10 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
     let live = Analysis::live_values(train);
     let subtracted = signs.loss.iter().filter(|(_, sign)| **sign == Sign::Minus);
     let (e, reference) = subtracted.into_iter().find_map(|(e, _)| {
-        let (p, q) = analysis.kl(*e).filter(|_| signs.is_live(*e))?;
+        if !signs.is_live(*e) {
+            return None;
+        }
+        let (p, q) = analysis.kl(*e)?;
         match (live.contains(&p.value), live.contains(&q.value)) {
             (true, false) => Some((*e, q)),
             (false, true) => Some((*e, p)),
@@ -41,7 +46,8 @@ fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagno
         let (p, q) = distance(analysis, *e)?;
         let policy_sides = (is_sampling_policy(p.rollout, p.model), is_sampling_policy(q.rollout, q.model));
 
-        // The weight in a loss is -r, so a rewarded term has a minus sign.
+        // A policy-gradient loss weights log-probabilities by minus the reward. So `policy - reference` is rewarded if
+        // its sign is minus, and so is the same KL written `reference - policy` if its sign is plus.
         let (reference, help) = match (policy_sides, sign) {
             ((true, false), Sign::Minus) => (q, "subtract the penalty from the reward: `r - beta * kl`".to_string()),
             ((false, true), Sign::Plus) if p.rollout == q.rollout => {
@@ -64,6 +70,6 @@ fn rewarded_kl(analysis: &Analysis, train: &Train, e: ExprRef, reference: &str, 
 
 /// The two sides of a log-ratio or of a KL estimator.
 pub(super) fn distance(analysis: &Analysis, e: ExprRef) -> Option<(super::analysis::Logp, super::analysis::Logp)> {
-    let difference = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Sub));
-    analysis.kl(e).or_else(|| analysis.log_ratio(e).filter(|_| difference))
+    let is_difference = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Sub));
+    analysis.kl(e).or_else(|| if is_difference { analysis.log_ratio(e) } else { None })
 }

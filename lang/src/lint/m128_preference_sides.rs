@@ -1,4 +1,7 @@
 //! M128: the two sides of a preference are swapped, identical, or computed differently.
+//!
+//! A *side* is one of the two responses that a preference loss compares. The *raised* side is the one whose likelihood
+//! or score training increases, and the *lowered* side is the other. Column names tell which was meant to be which.
 
 use super::analysis::Analysis;
 use super::gradients::{FAR, NEAR, TOKENS, gradient};
@@ -58,6 +61,7 @@ fn by_gradients(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
         let side = side(analysis, train, e)?;
         let value = *analysis.values_in(e).first()?;
         let near = gradient(analysis, train.loss, value, NEAR)?;
+        // Ignore a local gradient that points against the overall trend of the loss.
         let is_trend = gradient(analysis, train.loss, value, FAR).is_none_or(|far| far * near >= 0.0);
         Some((side, if is_trend { near } else { 0.0 }))
     });
@@ -72,6 +76,9 @@ fn by_gradients(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
 }
 
 /// Checks that each reference is subtracted from the policy's value for the same response, with the same reduction.
+///
+/// In a correct loss, the gradients with respect to those two log-probabilities are equal and opposite. The way in
+/// which their finite-difference estimates deviate from that identifies the mistake.
 fn misplaced_reference(analysis: &Analysis, train: &Train, statement: Span) -> Option<Diagnostic> {
     if train.forwards.len() < 2 {
         return None;
@@ -115,6 +122,7 @@ fn misplaced_reference(analysis: &Analysis, train: &Train, statement: Span) -> O
     })
 }
 
+/// Whether a part of a snake_case column name is among the space-separated `words`.
 fn is_named(column: &str, words: &str) -> bool {
     column.split('_').any(|part| words.split(' ').any(|word| word == part))
 }
@@ -180,12 +188,13 @@ fn swapped_sides(
     raised: &Side,
     lowered: &Side,
 ) -> Option<Diagnostic> {
-    let columns = (column(analysis, raised.text)?, column(analysis, lowered.text)?);
-    if !is_named(columns.0, REJECTED) || !is_named(columns.1, CHOSEN) {
+    let raised_column = column(analysis, raised.text)?;
+    let lowered_column = column(analysis, lowered.text)?;
+    if !is_named(raised_column, REJECTED) || !is_named(lowered_column, CHOSEN) {
         return None;
     }
 
-    let message = format!("this loss raises `{}` and lowers `{}`", columns.0, columns.1);
+    let message = format!("this loss raises `{raised_column}` and lowers `{lowered_column}`");
     // The subtraction that combines the two sides, and whether the lowered side comes first.
     let margin = analysis.parts(train.loss).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);

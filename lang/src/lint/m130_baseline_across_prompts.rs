@@ -6,7 +6,8 @@ use crate::graph::{AxisSize, Binary, ExprRef, NodeKind, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    // A group is unordered, so the k-th responses of two prompts are unrelated.
+    // Pair each group axis with the other axes of its rollout. A mean that reduces one of those and keeps the group
+    // axis averages the k-th responses of different prompts, which are unrelated.
     let groups = graph.dag.order().filter_map(|id| match &graph.dag.node(id).kind {
         NodeKind::Generate { rollout, .. } => {
             let roll = graph.rollout(*rollout);
@@ -26,9 +27,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Op::Reduce { op: Reduce::Mean, axes, .. } = &baseline.op else {
             continue;
         };
+        if baseline.args[0] != *x {
+            continue;
+        }
         let remaining_axes = &baseline.ty.axes;
         let across = groups.iter().find(|(rows, group)| axes.contains(rows) && remaining_axes.contains(group));
-        let Some((rows, group)) = across.filter(|_| baseline.args[0] == *x) else {
+        let Some((rows, group)) = across else {
             continue;
         };
 

@@ -37,7 +37,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let mut others = calls.iter().filter(|c| c.model == call.model);
         // A block that uses both forms does so deliberately.
         let block_is_plain = others.clone().all(|c| c.in_step != call.in_step || !c.chat);
-        let other = others.find(|c| c.chat).filter(|_| block_is_plain)?;
+        if !block_is_plain {
+            return None;
+        }
+        let other = others.find(|c| c.chat)?;
         Some((call, other))
     });
     mismatches.map(|(call, other)| diagnostic(analysis, call, other)).chain(system_mismatches(analysis)).collect()

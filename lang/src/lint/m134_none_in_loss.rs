@@ -1,4 +1,8 @@
 //! M134: a value parsed from a response may be none, and reaches a loss, a state or a prompt.
+//!
+//! A *cause* is a call of `number`, `last_number` or `extract` that can give none. Causes are propagated from operands
+//! to their users, until a condition *guards* them by testing the parsed value or its text. A cause is reported if it
+//! arrives at a *sink*, an expression where none ends the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +29,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut reported = BTreeSet::new();
     for (root, condition, sink) in sinks {
         for cause in &causes[root.0 as usize] {
-            if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause)) || !reported.insert(*cause)
-            {
+            let is_guarded = condition.is_some_and(|condition| graph.unfolded(condition).contains(cause));
+            if is_guarded || reported.contains(cause) {
                 continue;
             }
+            reported.insert(*cause);
 
             let (missing, default) =
                 if graph.expr(*cause).ty.elem == Elem::Text { ("match", "\"\"") } else { ("number", "0") };
@@ -112,7 +117,8 @@ fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) ->
             Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract) if may_fail(analysis, e) => [e].into(),
             Op::Value(v) => pooled.get(&v).cloned().unwrap_or_else(|| causes_in(analysis.definition(v).as_slice())),
             Op::Select => {
-                // A comparison with none is false, so none takes the `else`.
+                // A comparison with none is false. So unless the condition is negated, it guards only the `then`
+                // branch, and the causes in the `else` branch remain.
                 let is_negated = graph
                     .unfolded(expr.args[0])
                     .iter()
@@ -124,7 +130,7 @@ fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) ->
                 unguarded
             }
             Op::Restrict(_) => unguarded_by(expr.args[1]),
-            // A key that is none matches nothing, which also leaves out the values that are none with it.
+            // A keyed reduction skips elements whose key is none. That removes the causes which the key shares.
             Op::Keyed { .. } => &causes_in(&expr.args[..1]) - &causes_in(&expr.args[1..]),
             Op::Top { .. } => causes_in(&expr.args[..1]),
             Op::Len(_) | Op::Reduce { op: Reduce::Count | Reduce::Argmax, .. } | Op::OnText(TextOp::Reply) => {

@@ -25,6 +25,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
 
         let required_text = literals(first_group(&regex).unwrap_or(&regex));
+        // `e` and `E` can be part of a number, as in `1e3`.
         let is_delimiter = |c: char| "<>#:=".contains(c) || c.is_ascii_alphabetic() && !"eE".contains(c);
         let reads_column = || expr.args.iter().any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)));
         let consequence = match is_number {
@@ -69,7 +70,8 @@ fn first_group(regex: &Hir) -> Option<&Hir> {
     }
 }
 
-/// The literal characters in every match; for alternatives that all have letters, those of the first.
+/// The literal characters that every match contains: `<a>(.*)</a>` gives `<a></a>`. An alternation contributes nothing,
+/// unless all its branches have letters; the first branch then stands for all.
 fn literals(regex: &Hir) -> String {
     match regex.kind() {
         HirKind::Literal(bytes) => String::from_utf8_lossy(&bytes.0).into(),

@@ -49,9 +49,15 @@ fn shown_columns(analysis: &Analysis, prompt: ExprRef) -> BTreeSet<ValueId> {
     let mut pending = vec![prompt];
     while let Some(e) = pending.pop() {
         let expr = analysis.graph.expr(analysis.bound(e));
+        let is_new = seen.insert(e);
+        if !is_new || !matches!(expr.ty.elem, Elem::Text | Elem::Chat) {
+            continue;
+        }
         match expr.op {
-            _ if !seen.insert(e) || !matches!(expr.ty.elem, Elem::Text | Elem::Chat) => {}
-            Op::Value(v) => columns.extend(analysis.is_column(v).then_some(v)),
+            Op::Value(v) if analysis.is_column(v) => {
+                columns.insert(v);
+            }
+            Op::Value(_) => {}
             // An extracted part may be a deliberate hint.
             Op::OnText(TextOp::Extract) => {}
             _ => pending.extend(&expr.args),
@@ -67,6 +73,7 @@ fn reads_response(analysis: &Analysis, e: ExprRef, rollout: RolloutId) -> bool {
         .any(|v| analysis.member(*v).is_some_and(|(source, member)| source == rollout && member.is_text()))
 }
 
+/// Whether the program compares the rollout's text with `column`.
 fn is_compared(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool {
     let are_response_and_column =
         |a: ExprRef, b: ExprRef| reads_response(analysis, a, rollout) && analysis.leaves(b) == [column].into();
@@ -79,6 +86,7 @@ fn is_compared(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool
     })
 }
 
+/// Whether a reward call receives both the rollout's text and `column`.
 fn is_scored(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool {
     analysis.graph.dag.order().any(|id| match &analysis.graph.dag.node(id).kind {
         NodeKind::Reward { args, .. } => {

@@ -21,7 +21,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
 
             let age = graph.staleness(sampler).oldest;
-            if let Some(clip) = analysis.parts(train.loss).into_iter().find(is_trust_region).filter(|_| age > 1) {
+            if age <= 1 {
+                continue;
+            }
+            if let Some(clip) = analysis.parts(train.loss).into_iter().find(is_trust_region) {
                 let roll = &graph.rollout(pass.rollout).name;
                 let model = analysis.model_name(train.model);
                 let message = format!("this clips around weights that are up to {age} versions old");

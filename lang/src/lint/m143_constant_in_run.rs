@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let has_varying_operand = expr.args.iter().any(|arg| ranges.get(*arg).point().is_none());
         let has_collapsed_operand = expr.args.iter().any(|arg| unreported[arg.0 as usize]);
         let may_collapse = (has_varying_operand && is_limit(&expr.op)) || has_collapsed_operand;
-        let collapsed_value = ranges.get(e).point().filter(|_| may_collapse);
+        let collapsed_value = if may_collapse { ranges.get(e).point() } else { None };
         unreported.push(collapsed_value.is_some() && analysis.source_text(e).is_none());
 
         if let Some(value) = collapsed_value
@@ -85,10 +85,14 @@ fn is_switched_off(analysis: &Analysis, e: ExprRef) -> bool {
 /// negative within it.
 fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     let exprs = &analysis.graph.exprs;
-    let Some(last) = run_length(analysis).point().filter(|_| exprs.iter().any(|e| e.op == Op::Iteration)) else {
+    if !exprs.iter().any(|e| e.op == Op::Iteration) {
+        return vec![];
+    }
+    let Some(last) = run_length(analysis).point() else {
         return vec![];
     };
-    // A decay reaches its floor just after the last iteration.
+    // Probe the start, the end and the far future. The end is probed slightly late, because a decay that fits the run
+    // reaches its floor just after the last iteration.
     let ranges_over_time = [1.0, last + 2.5, FAR].map(|i| Ranges::at(analysis, i));
     let mut diagnostics = Vec::<Diagnostic>::new();
 
@@ -103,6 +107,8 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
         diagnostics.push(d.help("decay over `iterations`, or use `linear` or `cosine`"));
     }
 
+    // A schedule is late if it switches branch after the run and not during it. A clamp has two limits, so it can be
+    // late at one although it has crossed the other.
     for expr in exprs {
         if let [Some(first), Some(end), Some(far)] = ranges_over_time.each_ref().map(|ranges| branch(expr, ranges))
             && (first == end || expr.op == Op::Clamp)
@@ -119,7 +125,8 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     diagnostics
 }
 
-/// For a piecewise function of constants: whether the first operand exceeds each of the others.
+/// Identifies the branch that a clamp, `min`, `max` or comparison takes, by whether its first operand exceeds each of
+/// the others. Returns `None` unless `ranges` fixes all operands.
 fn branch(expr: &Expr, ranges: &Ranges) -> Option<Vec<bool>> {
     use Binary::*;
     let (Op::Clamp | Op::Binary(Min | Max | Lt | Le | Gt | Ge)) = expr.op else {

@@ -17,7 +17,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     diagnostics
 }
 
-/// A role that the call of `subject` does not list, if it lists its roles.
+/// The mistake in `roll.role == "name"` if the sampling call lists its roles, and that name is not among them.
 fn unknown_role(analysis: &Analysis, subject: ExprRef, role: &str) -> Option<Mistake> {
     let Op::Value(value) = analysis.graph.expr(analysis.bound(subject)).op else {
         return None;
@@ -32,6 +32,8 @@ fn unknown_role(analysis: &Analysis, subject: ExprRef, role: &str) -> Option<Mis
     })
 }
 
+/// The mistake, if any, in an operation that searches a text or compares it with a constant. Below, `subject` is the
+/// text that varies, and `constant` is the pattern or literal.
 fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
     let (subject, constant) = match expr.args[..] {
         [a, b] if matches!(expr.op, Op::Binary(_)) && text(analysis, a).is_some() => (b, text(analysis, a)?),
@@ -60,17 +62,14 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
         Op::OnText(op @ (TextOp::Matches | TextOp::Extract)) => {
             let hir = regex_syntax::parse(constant).ok()?;
             let is_sampled = analysis.leaves(subject).into_iter().any(|v| analysis.is_sampled(v));
+            let matches_everything =
+                hir.properties().minimum_len() == Some(0) && hir.properties().look_set().is_empty();
             let specific = match op {
                 TextOp::Extract => pattern::capture_mistake(&hir),
-                _ if hir.properties().minimum_len() == Some(0)
-                    && hir.properties().look_set().is_empty()
-                    && !constant.is_empty() =>
-                {
-                    report(
-                        "this pattern matches the empty text, and so every text".into(),
-                        "`matches` searches anywhere: use `+` for `*`, or anchor it with `^` and `$`",
-                    )
-                }
+                _ if matches_everything && !constant.is_empty() => report(
+                    "this pattern matches the empty text, and so every text".into(),
+                    "`matches` searches anywhere: use `+` for `*`, or anchor it with `^` and `$`",
+                ),
                 _ => None,
             };
             let general = if is_sampled { pattern::mistake(constant, &hir) } else { pattern::tex_mistake(constant) };
@@ -119,7 +118,7 @@ fn text<'g>(analysis: &Analysis<'g>, e: ExprRef) -> Option<&'g str> {
     }
 }
 
-/// Letters in `wanted` that a `lower` or an `upper` has removed from `subject`.
+/// The mistake of looking for upper-case letters in the result of `lower`, or the reverse, as in `lower(t) == "Yes"`.
 fn wrong_case(analysis: &Analysis, subject: ExprRef, wanted: &str) -> Option<Mistake> {
     let producer = analysis.graph.expr(analysis.bound(subject));
     let (function, converted) = match producer.op {
@@ -145,7 +144,11 @@ fn can_capture(pattern: &str, wanted: &str) -> Option<bool> {
         }
     }
     let hir = regex_syntax::parse(pattern).ok()?;
-    let group = Some(group(&hir).unwrap_or(&hir))
-        .filter(|group| group.properties().look_set().is_empty() && !wanted.is_empty())?;
+    let group = group(&hir).unwrap_or(&hir);
+    // Anchors and word boundaries depend on the text around the group.
+    let has_anchors = !group.properties().look_set().is_empty();
+    if has_anchors || wanted.is_empty() {
+        return None;
+    }
     Some(regex::Regex::new(&format!("^(?:{group})$")).ok()?.is_match(wanted))
 }

@@ -13,7 +13,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     };
 
     let mismatch = |e: ExprRef| {
-        let (numerator, denominator) = analysis.ratio(e).filter(|_| graph.expr(e).op == Op::Clamp)?;
+        if graph.expr(e).op != Op::Clamp {
+            return None;
+        }
+        let (numerator, denominator) = analysis.ratio(e)?;
+        // Both sides score the responses of the same call, but after different prompts.
         let is_mixed = graph.maker(numerator.rollout) == graph.maker(denominator.rollout)
             && prompt(numerator.rollout)? != prompt(denominator.rollout)?;
         let diagnostic = Diagnostic::warning(

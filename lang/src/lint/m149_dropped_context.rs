@@ -1,4 +1,7 @@
 //! M149: steps that are scored after a prompt which lacks the steps before them.
+//!
+//! A response can be split into steps. Scoring those steps with a new `prompt:` replaces the context of each, so the
+//! earlier steps are lost unless that prompt reads `.before`, `.history` or `.observation`.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};

@@ -9,7 +9,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let sampled = analysis.prompts().filter(|(node, _)| matches!(node.kind, NodeKind::Generate { .. }));
     let diagnostics = sampled.filter_map(|(node, prompt)| {
         let prompt = analysis.bound(prompt);
-        let continued = graph.continued(prompt).filter(|_| matches!(graph.expr(prompt).op, Op::Value(_)))?;
+        if !matches!(graph.expr(prompt).op, Op::Value(_)) {
+            return None;
+        }
+        let continued = graph.continued(prompt)?;
         let continues_answer = graph
             .kinds()
             .any(|kind| matches!(kind, NodeKind::Answer { rollout, end: None, .. } if *rollout == continued));

@@ -19,6 +19,7 @@ fn check_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
         return None;
     };
     let responses = analysis.graph.responses_per_update(train)?;
+    // With context parallelism, `cp` replicas work on the same responses, so the batch is split fewer ways.
     let shares = call.dp / call.int("cp").unwrap_or(1).max(1);
     idle_replicas(call.at("dp"), call.dp, shares, responses)
 }

@@ -26,6 +26,7 @@ impl Ranges {
         let mut states = Vec::from_iter(graph.states.iter().map(|state| UNIT.with(state.init.number().unwrap_or(0.0))));
         loop {
             let ranges = Ranges::compute(analysis, Interval(1.0, run_length(analysis).1), &states);
+            // The index of the state that a node updates, if the update can leave the state's assumed interval.
             let escapes = |kind: &NodeKind| match *kind {
                 NodeKind::Next { state, expr } => {
                     Some(state.0 as usize).filter(|s| states[*s].union(ranges.get(expr)) != states[*s])
@@ -61,7 +62,8 @@ impl Ranges {
         self.0[e.0 as usize]
     }
 
-    /// The only value of an `and` or an `or` of two comparisons of one number with constants, as in `x > 0 or x < 1`.
+    /// Detects two comparisons of the same number that are constant together, such as `x > 0 or x < 1`, which always
+    /// holds. Returns that constant as an interval.
     pub fn constant_band(&self, analysis: &Analysis, expr: &Expr) -> Option<Interval> {
         let Op::Binary(connective @ (Binary::And | Binary::Or)) = expr.op else {
             return None;
@@ -159,6 +161,7 @@ impl Interval {
         numbers.into_iter().fold(Interval(INFINITY, -INFINITY), Interval::with)
     }
 
+    /// This interval, widened to include `x`.
     fn with(self, x: f64) -> Interval {
         self.union(Interval(x, x))
     }
@@ -168,6 +171,7 @@ impl Interval {
     }
 }
 
+/// The number of iterations of the run. With `epochs:` it depends on the data, and has no upper bound.
 pub(super) fn run_length(analysis: &Analysis) -> Interval {
     match analysis.graph.schedule {
         Schedule::Iterations(n) => Interval(n as f64, n as f64),
@@ -196,6 +200,8 @@ fn unary(op: Unary, x: Interval) -> Interval {
     if op == Unary::Abs && x.0 < 0.0 && x.1 > 0.0 { ends.with(0.0) } else { ends }
 }
 
+/// The range of a binary operation. Most operations take their extremes at the four combinations of the operands'
+/// bounds.
 fn binary(op: Binary, x: Interval, y: Interval) -> Interval {
     // An infinite end is never reached, so 0 times it is 0.
     let apply = |(a, b): (f64, f64)| {

@@ -1,6 +1,9 @@
 //! Losses that regress log-probabilities on rewards, such as `(adv - beta * log_ratio) ^ 2`.
 //!
 //! Their minimum does not depend on the policy that sampled, so they need neither importance weights nor clipping.
+//!
+//! A *live* expression carries a gradient. A *residual* is a live expression to which a reward was added or from which
+//! one was subtracted. An *error term* is the square, absolute value or variance of a residual.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +18,8 @@ pub(super) fn is_regression(analysis: &Analysis, train: &Train) -> bool {
     let is_reward =
         |e: &ExprRef| !is_live(e) && analysis.origins(*e).into_iter().any(|value| analysis.is_reward(value));
 
-    // Live expressions that no error term encloses yet, and those of them to which a reward was added.
+    // Walk from the operands up to the loss, and stop at each error term. `unenclosed` holds the live expressions that
+    // the walk has reached without passing through one.
     let mut unenclosed = BTreeSet::new();
     let mut residuals = BTreeSet::new();
     let mut has_error_term = false;
@@ -34,10 +38,13 @@ pub(super) fn is_regression(analysis: &Analysis, train: &Train) -> bool {
         let is_residual = match expr.op {
             _ if reads_residual => true,
             Op::Binary(Binary::Add | Binary::Sub) => expr.args.iter().any(is_reward),
+            // A reward that weights or selects a live value makes a policy gradient.
             Op::Binary(Binary::Mul) | Op::Select if expr.args.iter().any(is_reward) => return false,
             _ => false,
         };
-        residuals.extend(is_residual.then_some(e));
+        if is_residual {
+            residuals.insert(e);
+        }
     }
     has_error_term && !residuals.contains(&train.loss)
 }

@@ -2,6 +2,8 @@
 //!
 //! Signs are propagated from the loss to its live values, and from the weights of log-probabilities on to the rewards.
 //! A sign that depends on run-time values is unknown, and rules then report nothing.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +34,8 @@ impl Sign {
 pub(super) struct Signs {
     /// Signs of the live subexpressions of the loss and of their constant operands.
     pub loss: BTreeMap<ExprRef, Sign>,
-    /// Signs of the weights of live log-probabilities, back to the rewards; minus means rewarded.
+    /// Signs of the constants that multiply live log-probabilities, such as advantages, and of everything that those
+    /// are computed from. A loss negates its rewards, so `Minus` means that an expression is rewarded.
     pub weights: BTreeMap<ExprRef, Sign>,
     /// For each expression, whether it depends on a live value.
     pub live: Vec<bool>,
@@ -200,7 +203,7 @@ impl Walk<'_> {
         (negated && self.score_sign(expr.args[0]).is_some()).then_some(Sign::Minus)
     }
 
-    /// Whether `b` is computed from `a`, as its mean is.
+    /// Whether `b` is a baseline for `a` in `a - b`: neither is live, and `b` is computed from `a`, as its mean is.
     fn is_baseline(&self, b: ExprRef, a: ExprRef) -> bool {
         self.ranges[a.0 as usize].constant.is_none()
             && !self.live[a.0 as usize]
@@ -208,13 +211,13 @@ impl Walk<'_> {
             && self.contains(b, a, 5)
     }
 
-    /// Whether `part` occurs at most `depth` levels below `whole`.
-    fn contains(&self, whole: ExprRef, part: ExprRef, depth: usize) -> bool {
-        if whole == part || depth == 0 {
-            return whole == part;
+    /// Whether `part` occurs at most `depth` levels below `root`.
+    fn contains(&self, root: ExprRef, part: ExprRef, depth: usize) -> bool {
+        if root == part || depth == 0 {
+            return root == part;
         }
 
-        let expr = self.analysis.graph.expr(whole);
+        let expr = self.analysis.graph.expr(root);
         let bound = match expr.op {
             Op::Value(v) => self.analysis.definition(v),
             _ => None,
@@ -223,7 +226,8 @@ impl Walk<'_> {
         operands.any(|a| self.contains(a, part, depth - 1))
     }
 
-    /// For the base of a square such as `(m - 1)^2`: `m`, and the sign of the derivative at `m = 0`.
+    /// Takes the base of a square such as `(m - 1) ^ 2`, and returns `m` with the sign of the square's derivative at `m
+    /// = 0`, where a preference margin starts.
     fn square_base(&self, x: ExprRef) -> Option<(ExprRef, Sign)> {
         let expr = self.analysis.graph.expr(x);
         let [m, offset] = expr.args[..] else { return None };

@@ -1,4 +1,8 @@
 //! Blocks: the statements between braces, one at a time.
+//!
+//! Positions are token indices: `start` is a statement's first token, `open` a block's `{`, and `limit` the end of the
+//! enclosing item. Each statement gives a `Stmt` for the tree and a `Node` for the formatter. If the item's braces do
+//! not balance, indentation decides where a block ends; the *margin* is the indentation of the line that opens it.
 
 use pest::iterators::Pair;
 
@@ -74,6 +78,7 @@ impl Reader<'_, '_> {
                 i += 1;
             }
             if i >= limit {
+                // An unclosed inner block that ran to the end has reported the missing `}` already.
                 let is_reported = body.nodes.last().is_some_and(|n| n.end() >= limit) && !body.balanced;
                 if !is_reported {
                     self.report(unclosed(tokens, open));
@@ -139,7 +144,8 @@ impl Reader<'_, '_> {
                 Some(StmtKind::Minimize(builder.value(value)))
             }),
             Some(Opening::Return) => {
-                // Cached as a `Minimize`, which also holds one value.
+                // The parse cache stores a `StmtKind`, which has no variant for `return`. So the value is wrapped in
+                // `Minimize` for the cache, and unwrapped below.
                 let value = self.statement_piece(Piece::Return, start, end, |builder, pair| {
                     let value = children(pair).next()?;
                     Some(StmtKind::Minimize(builder.value(value)))
@@ -287,6 +293,7 @@ impl Reader<'_, '_> {
         inner.end
     }
 
+    /// Parses a `train` statement with its block into `body`; returns the token after it.
     fn train(&self, start: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
         let tokens = self.tokens;
         let after_head = self.prefix(Rule::train_head, start, self.head_limit(start, limit));

@@ -1,4 +1,7 @@
 //! Builds expressions and their parts from pest pairs.
+//!
+//! A *piece* is the unit that is parsed on its own: an item or statement without a block, or the head before a block's
+//! `{`.
 
 use std::cell::{Cell, RefCell};
 use std::sync::LazyLock;
@@ -156,8 +159,8 @@ impl Builder<'_, '_> {
         expr
     }
 
-    /// Increases the depth by `levels`, unless that exceeds the limit. The depth then stays saturated, so a piece gets
-    /// one message.
+    /// Increases the depth by `levels`, or returns `false` if that exceeds the limit. The first excess is reported and
+    /// leaves the depth above the limit, so that the piece gets no second message.
     fn descend(&self, levels: usize, span: Span) -> bool {
         let outer = self.depth.get();
         if outer + levels <= MAX_DEPTH {
@@ -218,11 +221,11 @@ impl Builder<'_, '_> {
     /// An atom and the members read from it.
     fn operand(&self, pair: Pair<'_, Rule>) -> Expr {
         let outer_depth = self.depth.get();
-        let whole = self.span(&pair);
+        let operand_span = self.span(&pair);
         let mut parts = children(pair).collect::<Vec<_>>().into_iter();
         let Some(atom) = parts.next() else { unreachable!("the grammar gives every operand an atom") };
-        if !self.descend(parts.len(), whole) {
-            return self.make(whole, ExprKind::Bad);
+        if !self.descend(parts.len(), operand_span) {
+            return self.make(operand_span, ExprKind::Bad);
         }
 
         let mut expr = self.atom(atom);
@@ -378,6 +381,7 @@ impl Builder<'_, '_> {
                 't' => out.push('\t'),
                 'r' => out.push('\r'),
                 '\\' | '"' | '\'' => out.push(escaped),
+                // A backslash before a line break joins the two lines.
                 '\n' => {}
                 '\r' if rest.as_str().starts_with('\n') => _ = rest.next(),
                 'u' => {
@@ -401,8 +405,8 @@ impl Builder<'_, '_> {
                 }
                 other => {
                     let lo = span.lo as usize + quotes + at;
-                    let at = Span::new(span.file, lo, lo + 1 + other.len_utf8());
-                    self.report(unknown_escape(other, &inner[lo - span.lo as usize - quotes..], at));
+                    let escape_span = Span::new(span.file, lo, lo + 1 + other.len_utf8());
+                    self.report(unknown_escape(other, &inner[at..], escape_span));
                     out.push('\\');
                     out.push(other);
                 }
@@ -449,8 +453,10 @@ fn is_comparison(op: BinaryOp) -> bool {
 fn unicode_escape(text: &str) -> Option<(char, usize)> {
     let end = text.find('}')?;
     let digits = text.get(..end)?.strip_prefix('{')?;
-    let valid = !digits.is_empty() && digits.len() <= 6;
-    let code = u32::from_str_radix(digits, 16).ok().filter(|_| valid)?;
+    if digits.is_empty() || digits.len() > 6 {
+        return None;
+    }
+    let code = u32::from_str_radix(digits, 16).ok()?;
     Some((char::from_u32(code)?, end + 1))
 }
 

@@ -3,6 +3,9 @@
 //! An edit changes one statement; the rest of the file, and the standard library, come from this cache. A piece is
 //! keyed by its text, with spans and expression ids relative to its start, so the tree is the same as without the
 //! cache. The cache is thread-local and bounded.
+//!
+//! A *piece* is the unit that is parsed on its own: an item or statement without a block, or the head before a block's
+//! `{`.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

@@ -1,4 +1,8 @@
 //! Items: finding them, and building each from its piece.
+//!
+//! A *piece* is the unit that is parsed on its own: an item or statement without a block, or the head before a block's
+//! `{`. An *item* is a top-level declaration. Positions are token indices: `start` is the item's first token, and
+//! `limit` the next item boundary. Each item also gives a `Node`, which is its layout for the formatter.
 
 use pest::iterators::Pair;
 
@@ -64,8 +68,8 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// Error recovery for an item that does not parse. If it starts with a keyword and a name, only that name is
-    /// poisoned.
+    /// The placeholder for an item that does not parse. It keeps the item's name if there is one, so that later stages
+    /// know which name is affected by the error.
     fn bad_item(&self, start: usize, end: usize) -> ItemKind {
         let keywords = ["param", "data", "model", "reward", "env", "state", "fn", "def"];
         let has_name = keywords.contains(&self.tokens.at(start)) && start + 1 < end && self.tokens.is_name(start + 1);

@@ -1,4 +1,8 @@
 //! Common syntax mistakes, each with a specific message.
+//!
+//! A `Failure` describes an item or statement that the grammar rejected. Its tokens are `start..end`, and `at` is the
+//! first unexpected one, or `end` if the text stops too early. Each detector looks at the tokens around `at`, and
+//! returns `None` if they do not show its mistake.
 
 use super::explain::{Failure, Piece, is_punct, shown};
 use super::grammar::Rule;
@@ -271,7 +275,8 @@ fn has_else(tokens: &Tokens, from: usize, to: usize) -> bool {
     (from..to).any(|i| tokens.at(i) == "else")
 }
 
-/// A comma missing between two values.
+/// Explains two values with nothing between them: a missing `,` or `:`, a stray `,` before `where`, or a string prefix
+/// as in `f"…"`.
 fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { piece, start, end, at, .. } = failure;
     if at >= end || at == start || !tokens.ends_value(at - 1) || !tokens.begins_value(at) {
@@ -467,7 +472,9 @@ pub(crate) fn unknown_item(tokens: &Tokens, start: usize, end: usize) -> Diagnos
     let here = tokens.span(start, start + 1);
     let is_statement = STATEMENTS.contains(&word) || (tokens.is_name(start) && tokens.at(start + 1) == "=");
 
-    if let Some(similar) = near(word, &ITEMS).filter(|_| tokens.at(start + 1) != "=") {
+    if tokens.at(start + 1) != "="
+        && let Some(similar) = near(word, &ITEMS)
+    {
         let diagnostic =
             error(here, format!("`{word}` does not start a declaration")).help(format!("similar: `{similar}`"));
         // An item's keyword is followed by a name or a file.
@@ -517,8 +524,10 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
         return error(here, format!("this `{word}` closes nothing")).fix("remove it", vec![(here, String::new())]);
     }
 
+    let has_more_tokens = end > start + 1;
+
     // A keyword that is incomplete or misplaced.
-    if STATEMENTS.contains(&word) && start + 1 < end + 1 {
+    if STATEMENTS.contains(&word) && start < end {
         let piece = match word {
             "rows" => Piece::Rows,
             "train" => Piece::Train,
@@ -535,12 +544,12 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
         }
         return error(here, format!("this `{word}` is not complete")).help(piece.example());
     }
-    if ITEMS.contains(&word) && tokens.is_name(start + 1) && end > start + 1 {
+    if ITEMS.contains(&word) && tokens.is_name(start + 1) && has_more_tokens {
         return error(here, format!("`{word}` belongs outside blocks")).help("move it above the `step`");
     }
 
     // A misspelled keyword.
-    if matches!(word, "maximize" | "maximise" | "max") && tokens.is_word(start) && end > start + 1 {
+    if matches!(word, "maximize" | "maximise" | "max") && tokens.is_word(start) && has_more_tokens {
         return error(here, "there is no `maximize`: a loss is always minimized")
             .help("to maximize an objective, negate it: `minimize -…`");
     }
@@ -548,7 +557,10 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
         "minimise" | "loss" | "min" => Some("minimize"),
         _ => None,
     });
-    if let Some(similar) = similar.filter(|_| tokens.is_word(start) && end > start + 1) {
+    if tokens.is_word(start)
+        && has_more_tokens
+        && let Some(similar) = similar
+    {
         return error(here, format!("`{word}` does not start a statement"))
             .help(format!("similar: `{similar}`"))
             .fix(format!("write `{similar}`"), vec![(here, similar.into())]);
@@ -556,7 +568,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
 
     // A binding with something else in place of its `=`.
     match tokens.at(start + 1) {
-        _ if end <= start + 1 => {}
+        _ if !has_more_tokens => {}
         "==" if tokens.is_name(start) => {
             let equals = tokens.span(start + 1, start + 2);
             return error(equals, "`==` compares; `=` gives a name to a value")
@@ -573,7 +585,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
         }
         _ => {}
     }
-    if tokens.is_name(start) && tokens.begins_value(start + 1) && end > start + 1 {
+    if tokens.is_name(start) && tokens.begins_value(start + 1) && has_more_tokens {
         return error(tokens.span(start + 1, start + 2), format!("expected `=` after the name `{word}`"))
             .help("a statement is `name = …` or begins with `rows train minimize log next assert`");
     }
@@ -582,6 +594,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
         .help("bind it, as in `x = …`, or report it with `log name: …`")
 }
 
+/// A stand-in failure that makes `lexical` search all of `start..end`.
 fn failure_at_end(start: usize, end: usize) -> Failure {
     Failure { piece: Piece::Bind, start, end, at: end, expected: vec![] }
 }

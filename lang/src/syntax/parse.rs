@@ -1,4 +1,7 @@
 //! The entry points, and the parsing of one piece.
+//!
+//! A *piece* is the unit that is parsed on its own: an item or statement without a block, or the head before a block's
+//! `{`. An error in one piece does not stop the others from being parsed.
 
 use std::cell::{Cell, RefCell};
 
@@ -19,7 +22,7 @@ use crate::source::{FileId, Span};
 /// Maximum nesting depth of brackets and `if`s in one piece.
 const MAX_NESTING: usize = 200;
 
-/// Maximum number of fixes that are verified per text; later ones are dropped until these are applied.
+/// Verifying a fix parses the text again, so only this many are verified. Later diagnostics get no fix.
 const TRIED_FIXES: usize = 8;
 
 /// Parses a text into a tree and its syntax errors. Every text gives a tree.
@@ -29,7 +32,8 @@ pub fn parse(file: FileId, text: &str) -> (ast::File, Vec<Diagnostic>) {
     (parsed.file, parsed.diagnostics)
 }
 
-/// Drops fixes that cause new syntax errors where they edit, such as an item's keyword that no item follows.
+/// Applies each fix on trial and parses the result. A fix is dropped if the number of errors grows and one of them
+/// touches the edit, as when a word is corrected to `model` but no declaration follows.
 fn retain_valid_fixes(file: FileId, text: &str, diagnostics: &mut [Diagnostic]) {
     let errors_before = diagnostics.len();
     let mut tried = 0;

@@ -1,4 +1,8 @@
 //! Python idioms, each with its equivalent in this language.
+//!
+//! A `Failure` describes an item or statement that the grammar rejected. Its tokens are `start..end`, and `at` is the
+//! first unexpected one, or `end` if the text stops too early. Each detector looks at the tokens around `at`, and
+//! returns `None` if they do not show its mistake.
 
 use super::explain::{Failure, Piece, shown};
 use super::tokens::{TokenKind, Tokens};
@@ -25,7 +29,8 @@ pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     }
 }
 
-/// `x.mean()`, `torch.exp(x)`
+/// Explains a method call such as `x.mean()` or `torch.exp(x)`. Token `at` is the `(`, so the three tokens before it
+/// are the receiver, the dot and the name.
 fn method(tokens: &Tokens, at: usize) -> Diagnostic {
     let name = tokens.at(at - 1);
     let base = tokens.at(at - 3);
@@ -151,7 +156,8 @@ pub(super) fn single_quotes(tokens: &Tokens, here: Span) -> Diagnostic {
     let rest = &tokens.text[here.hi as usize..];
     let line = rest.lines().next().unwrap_or_default();
     let inside = line.split('\'').next().unwrap_or_default();
-    if inside.len() == line.len() || inside.contains(['"', '\\']) {
+    let is_unclosed = inside.len() == line.len();
+    if is_unclosed || inside.contains(['"', '\\']) {
         return diagnostic;
     }
 

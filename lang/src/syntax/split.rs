@@ -31,8 +31,10 @@ pub(crate) enum Opening {
     Return,
 }
 
-/// The first token of each item. Inside open brackets, only a line indented no deeper than the current item starts one:
-/// that means a missing bracket, while an indented `data d = …` is a misplaced line of a block.
+/// The first token of each item.
+///
+/// A line such as `data d = …` can appear while a bracket is still open. If it is indented no deeper than the current
+/// item, the closing bracket was forgotten, and a new item begins. Otherwise it is a misplaced line of a block.
 pub(crate) fn item_boundaries(tokens: &Tokens) -> Vec<usize> {
     let mut starts = vec![];
     let mut depth = 0usize;
@@ -69,6 +71,7 @@ fn item_starts(tokens: &Tokens, i: usize) -> bool {
         }
         word if ITEMS.contains(&word) => tokens.is_name(i + 1),
         word => {
+            // A foreign or misspelled keyword begins an item too, so that it gets an error message of its own.
             let at_margin = tokens.code[i].line_start && tokens.code[i].indent == 0;
             at_margin
                 && tokens.is_name(i + 1)
@@ -88,9 +91,10 @@ pub(crate) fn opening(tokens: &Tokens, i: usize) -> Option<Opening> {
     }
 
     let next_is_name = tokens.is_name(i + 1);
-    let another_follows =
+    let statement_follows =
         tokens.begins_line(i + 1) && (tokens.at(i + 2) == "=" || STATEMENTS.contains(&tokens.at(i + 1)));
-    let value_follows = (tokens.begins_value(i + 1) && !another_follows) || matches!(tokens.at(i + 1), "(" | "[" | "-");
+    let value_follows =
+        (tokens.begins_value(i + 1) && !statement_follows) || matches!(tokens.at(i + 1), "(" | "[" | "-");
 
     match tokens.at(i) {
         "rows" if next_is_name => Some(Opening::Rows),
@@ -134,7 +138,7 @@ fn cannot_continue(tokens: &Tokens, first: usize, i: usize) -> bool {
         && (is_closer || (tokens.begins_value(i) && word != "{"))
         && tokens.ends_value(i - 1)
         && !follows_lone_keyword
-        // A plan may place a call that is named like such a word.
+        // A joining word continues the line above, except in `every on gpus(…)`, where it is the name of a call.
 && (!joins(word) || tokens.at(i + 1) == "on")
         && !joins(tokens.at(i - 1))
 }
@@ -183,6 +187,7 @@ pub(crate) fn statement_end(tokens: &Tokens, first: usize, limit: usize, braces:
             ")" | "]" => {
                 open_brackets.pop();
             }
+            // With unbalanced braces, trust the indentation: an outdented `}` closes the enclosing block.
             "}" if braces != Braces::Even
                 && tokens.code[i].line_start
                 && tokens.code[i].indent < tokens.code[first].indent =>

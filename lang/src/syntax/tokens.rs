@@ -108,7 +108,7 @@ impl<'t> Tokens<'t> {
 
     /// Whether token `i` is a word that can be a name.
     pub fn is_name(&self, i: usize) -> bool {
-        self.is_word(i) && !is_hard(self.at(i))
+        self.is_word(i) && !is_reserved(self.at(i))
     }
 
     /// Whether token `i` begins a line or follows a `;`.
@@ -122,7 +122,7 @@ impl<'t> Tokens<'t> {
             return false;
         };
         match token.kind {
-            TokenKind::Word => !is_hard(self.at(i)) || matches!(self.at(i), "true" | "false"),
+            TokenKind::Word => !is_reserved(self.at(i)) || matches!(self.at(i), "true" | "false"),
             TokenKind::Number | TokenKind::BadNumber => true,
             TokenKind::Text | TokenKind::OpenText => true,
             TokenKind::Punct => matches!(self.at(i), ")" | "]" | "}"),
@@ -167,7 +167,7 @@ impl<'t> Tokens<'t> {
 }
 
 /// Words that cannot be names.
-pub(crate) fn is_hard(word: &str) -> bool {
+pub(crate) fn is_reserved(word: &str) -> bool {
     matches!(word, "if" | "then" | "else" | "and" | "or" | "not" | "true" | "false")
 }
 

@@ -1,4 +1,9 @@
 //! A synthetic batch: the values of everything that a loss reads from a run.
+//!
+//! The batch has three rows, each with a group of responses. Some responses are marked *better* and the rest *worse*,
+//! and a trial observes how training treats the two kinds. An *assumption* is a yes-or-no guess about a value that only
+//! a run knows, such as a condition. A *variant* of a batch fixes every assumption. A *position* identifies one
+//! element, by one index per axis of the graph.
 
 use super::loss::{Loss, Part, Role, Subject};
 use super::shape::{DimKind, SIZE};
@@ -7,12 +12,15 @@ use crate::graph::{Elem, ExprRef, ForwardOutput, Op};
 
 /// The number of assumptions up to which all their combinations are tried.
 const MAX_ENUMERATED: usize = 5;
+/// The index of the assumption that unknown numbers are large. Every loss has this assumption.
+const LARGE_NUMBERS: usize = 0;
 /// The trained model's log-probability of every token.
 pub(super) const LOGP: f64 = -0.7;
 
 /// A batch of equal responses, except that the *better* ones differ in the `perturbed` expressions.
 #[derive(Clone, Default)]
 pub(super) struct Batch {
+    /// The responses that are divided into better and worse ones. With `None`, no response is better.
     pub subject: Option<Subject>,
     /// Expressions with their values on worse and on better responses.
     pub perturbed: Vec<(ExprRef, [f64; 2])>,
@@ -36,7 +44,8 @@ impl Batch {
     pub fn ranked(loss: &Loss, subject: Subject, signal: Signal) -> Batch {
         let mut perturbed = Vec::from_iter(loss.linked(signal).map(|linked| (linked.expr, signal.levels)));
 
-        // Responses with different rewards have different texts, which matters where those are keys.
+        // Responses with different rewards have different texts. So if a keyed reduction groups responses by a value
+        // that the signal is computed from, give better responses a key of their own.
         let graph = loss.analysis.graph;
         for e in loss.parts.keys().filter(|e| matches!(graph.expr(**e).op, Op::Keyed { .. }) && **e != signal.expr) {
             let key = loss.analysis.bound(graph.expr(*e).args[1]);
@@ -59,10 +68,11 @@ impl Batch {
             Role::Signal(_, assumption) | Role::Condition(assumption) => Some(assumption),
             _ => None,
         });
-        let open = Vec::from_iter(open.chain([0]));
+        let open = Vec::from_iter(open.chain([LARGE_NUMBERS]));
 
         let batch = self.clone();
         (0..1u64 << open.len().min(MAX_ENUMERATED)).map(move |variant| {
+            // With too many assumptions to enumerate, try all true, then all false, then pseudo-random combinations.
             let bits = match variant {
                 _ if open.len() <= MAX_ENUMERATED => variant,
                 0 => 0,
@@ -80,17 +90,21 @@ impl Batch {
         })
     }
 
-    /// 1 at a better response and 0 at a worse one, minus the mean of that over its group.
+    /// How much better the response at `position` is than its group: 1 if it is better and 0 if not, minus the group's
+    /// mean. With one better response in four, that response has 0.75 and the others -0.25.
     pub fn contrast(&self, position: &[usize]) -> f64 {
         let Some(Subject { rows, group, .. }) = self.subject else {
             return 0.0;
         };
-        let counts = [1, self.middle.unwrap_or(group.size / 2), group.size - 1];
-        let better = if group == rows { 1 } else { counts[position[rows.slot] % SIZE] };
+        let better_per_row = [1, self.middle.unwrap_or(group.size / 2), group.size - 1];
+        let has_no_groups = group == rows;
+        let better_count = if has_no_groups { 1 } else { better_per_row[position[rows.slot] % SIZE] };
 
-        // Better responses come first in some variants and last in others, since a loss may read `index(G)`.
-        let rank = if self.assumes(0) { group.size - 1 - position[group.slot] } else { position[group.slot] };
-        f64::from(rank < better) - better as f64 / group.size as f64
+        // A loss may read `index(G)`, so better responses come first in some variants and last in others. The order has
+        // no assumption of its own, and follows the one that every loss has.
+        let rank =
+            if self.assumes(LARGE_NUMBERS) { group.size - 1 - position[group.slot] } else { position[group.slot] };
+        f64::from(rank < better_count) - better_count as f64 / group.size as f64
     }
 
     /// The value of an input of the loss.
@@ -106,7 +120,12 @@ impl Batch {
         if let Some((_, value)) = self.fixed.iter().find(|(key, _)| *key == e) {
             return *value;
         }
+        self.assumed_value(loss, e, part, position)
+    }
 
+    /// The value of an input that is neither perturbed nor fixed. The assumptions decide it, or noise in a noisy batch.
+    fn assumed_value(&self, loss: &Loss, e: ExprRef, part: &Part, position: &[usize]) -> f64 {
+        let turn = part.shape.find(DimKind::Sequence).map(|dim| position[dim.slot]);
         let graph = loss.analysis.graph;
         let expr = graph.expr(e);
         let noise = self.is_noisy.then(|| {
@@ -114,7 +133,8 @@ impl Batch {
             hash(hash(self.assumed) ^ element) as f64 / u64::MAX as f64
         });
         let holds = |assumption| noise.map_or(self.assumes(assumption), |noise| noise > 0.5);
-        let between = |small: f64, large: f64| small + (large - small) * noise.unwrap_or(f64::from(self.assumes(0)));
+        let between =
+            |small: f64, large: f64| small + (large - small) * noise.unwrap_or(f64::from(self.assumes(LARGE_NUMBERS)));
 
         match (&part.role, &expr.op) {
             (Role::Signal(Signal { kind: SignalKind::Measure, .. }, _), _) if self.is_noisy => between(0.0, 8.0).exp(),

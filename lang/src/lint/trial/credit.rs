@@ -1,4 +1,8 @@
 //! Trials of credit along a response: a token or a turn is credited with what follows it.
+//!
+//! A synthetic response has three positions, which stand for tokens or for turns. A trial raises a reward or a value
+//! estimate in the *better* responses, often at one position only. The *credit* of a position is how much more training
+//! then reinforces it in the better responses than in the rest of their group.
 
 use super::batch::Batch;
 use super::direction::Ranking;
@@ -26,7 +30,7 @@ fn misplaced_values(ranking: &Ranking) -> Option<Diagnostic> {
     let critics = loss.outputs().filter(|(_, output)| {
         output.kind == ForwardOutput::Value && !output.is_live && output.source == ranking.subject.rollout
     });
-    // The rewards of rollouts from each step estimate its value.
+    // Without a critic, a program can estimate a step's value by the rewards of further rollouts from that step.
     let estimates = ranking
         .with_effect(Effect::Lowers)
         .filter(|signal| is_sequence(ranking, signal.expr) && !ranking.is_direct(*signal));
@@ -34,12 +38,13 @@ fn misplaced_values(ranking: &Ranking) -> Option<Diagnostic> {
     for (e, levels) in critics.map(|(e, _)| (e, [0.5, 0.6])).chain(estimates.map(|signal| (signal.expr, signal.levels)))
     {
         let batch = Batch::differing(ranking.subject, e, levels);
-        // The first value may be every token's baseline, but it does not decay along the response.
-        let lowers_all = |pass: &mut Evaluation| {
-            let credit = pass.credit();
-            credit[0] < credit[1] - ZERO && credit[1] < credit[2] - ZERO && credit[2] < -ZERO
+        // Raise only the first value. If that value is every token's baseline, all credits fall equally, which is fine.
+        // A fall that fades along the response shows that temporal differences are accumulated forwards.
+        let has_fading_penalty = |pass: &mut Evaluation| {
+            let [first, middle, last] = pass.credit();
+            first < middle - ZERO && middle < last - ZERO && last < -ZERO
         };
-        if loss.always(&Batch { turn: Some(0), ..batch.clone() }, lowers_all) {
+        if loss.always(&Batch { turn: Some(0), ..batch.clone() }, has_fading_penalty) {
             let diagnostic = warning(ranking, e, "this credits each token with the temporal differences before it");
             return Some(diagnostic.help(USE_RETURNS));
         }
@@ -67,11 +72,11 @@ fn misplaced_rewards(ranking: &Ranking) -> Option<Diagnostic> {
     });
 
     let reaches_only_end = |pass: &mut Evaluation| {
-        let credit = pass.credit();
+        let [first, middle, last] = pass.credit();
         // A scalar head may be trained on the last token alone.
         let trains_first = ranking.subject.output == ForwardOutput::Logp
             || pass.trained().iter().any(|x| x.turn == 0 && x.update != 0.0);
-        trains_first && credit[0].abs() < ZERO && credit[1].abs() < ZERO && credit[2] > ZERO
+        trains_first && first.abs() < ZERO && middle.abs() < ZERO && last > ZERO
     };
 
     ranking.with_effect(Effect::Raises).filter(|signal| ranking.is_reward(*signal)).find_map(|signal| {
@@ -90,13 +95,13 @@ fn misplaced_rewards(ranking: &Ranking) -> Option<Diagnostic> {
 fn looks_back(ranking: &Ranking, batch: Batch) -> bool {
     let gain_at = |turn| Batch { turn: Some(turn), is_unfiltered: true, ..batch.clone() };
     let favours_later = |pass: &mut Evaluation| {
-        let credit = pass.credit();
-        credit[2] > credit[0].max(0.0) + ZERO
+        let [first, _, last] = pass.credit();
+        last > first.max(0.0) + ZERO
     };
     // Weights that grow along the response favour the last turn wherever the gain is.
     let is_weighted = |pass: &mut Evaluation| {
-        let credit = pass.credit();
-        credit[0] > ZERO && credit[2] > credit[0] + ZERO
+        let [first, _, last] = pass.credit();
+        first > ZERO && last > first + ZERO
     };
     ranking.loss.always(&gain_at(1), favours_later) && !ranking.loss.always(&gain_at(0), is_weighted)
 }
@@ -111,6 +116,7 @@ fn warning(ranking: &Ranking, source: ExprRef, message: &str) -> Diagnostic {
     }
 }
 
+/// Whether an expression has one value per token or turn.
 fn is_sequence(ranking: &Ranking, e: ExprRef) -> bool {
     ranking.loss.parts[&e].shape.find(DimKind::Sequence).is_some()
 }

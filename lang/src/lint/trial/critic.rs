@@ -1,4 +1,7 @@
 //! Trials of a critic whose target reads its own earlier values: the returns must be a stable minimum of its loss.
+//!
+//! The trials give the critic wrong predictions in a synthetic batch, and look at the direction in which training moves
+//! them. The *old* values are the predictions from before the update, which are constants in the loss.
 
 use super::batch::Batch;
 use super::direction::Ranking;
@@ -11,6 +14,7 @@ use crate::graph::{ExprRef, ForwardOutput, Member, Op};
 
 const TARGET: &str = "the target is the return: the advantage before any whitening, plus the old value";
 
+/// Warns if training does not correct wrong values, or if the critic's target is not the return.
 pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let is_value = |output: &Output| output.kind == ForwardOutput::Value && output.is_copy;
@@ -25,7 +29,7 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     };
     let persists = |error| matches!(correction(error, vec![]), Effect::Flat | Effect::Lowers);
     let diverges = correction(1e6, initial_states(loss).collect()) == Effect::Lowers;
-    // The smaller error is for values that pass through a sigmoid.
+    // An error of 1,000 would saturate a sigmoid and have no gradient, so an error of 3 must persist as well.
     if diverges || [1.0, -1.0].iter().any(|sign| persists(sign * 1e3) && persists(sign * 3.0)) {
         return Some(
             loss.warning("this loss does not correct a critic whose values are all too high or too low").help(TARGET),
@@ -61,6 +65,7 @@ fn reversed_bootstrap(ranking: &Ranking) -> Option<Diagnostic> {
     let (end, _) = loss.outputs().find(|(_, output)| output.kind == ForwardOutput::End)?;
     let finished = *loss.parts.keys().find(|e| loss.signals.member(**e) == Some(Member::Finished))?;
 
+    // The effect of a higher value after the response's end. `is_finished` is 1 for finished and 0 for truncated.
     let effect = |is_finished| {
         loss.effect(&Batch {
             fixed: vec![(finished, is_finished)],

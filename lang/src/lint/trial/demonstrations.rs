@@ -7,8 +7,11 @@ use super::loss::{Loss, Role};
 use crate::diag::Diagnostic;
 use crate::graph::{ForwardOutput, Member, Op};
 
+/// Warns if a supervised loss lowers the likelihood of all its responses, or trains on exactly the tokens that the
+/// assistant did not write. Both show in the *updates*, the negative gradients of the log-probabilities.
 pub(super) fn check(loss: &Loss) -> Option<Diagnostic> {
-    // A column or a teacher may weight responses with either sign.
+    // Only try losses that read nothing but lengths, conditions and the model's own log-probabilities of dataset
+    // responses. A weight from a column or a teacher could be negative on purpose.
     let is_supervised = loss.parts.iter().all(|(e, part)| match &part.role {
         Role::Output(output) => {
             output.kind == ForwardOutput::Logp && output.is_copy && !loss.analysis.samplers.contains_key(&output.source)

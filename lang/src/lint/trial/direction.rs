@@ -1,4 +1,9 @@
 //! Trials of direction: training must favour the responses that the program's rewards favour.
+//!
+//! A *signal* is an expression that scores responses, such as a reward call. The *subject* is the set of sampled
+//! responses that a loss trains on. A signal is *raised* if training favours the responses with its better value, and
+//! *lowered* if training favours the others. A *cost* is a signal that the program subtracts from its reward, and so
+//! lowers on purpose.
 
 use super::batch::Batch;
 use super::effect::Effect;
@@ -17,6 +22,7 @@ pub(super) struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
+    /// Measures the effect of every signal, and returns one ranking per subject of the loss.
     pub fn all(loss: &'a Loss) -> impl Iterator<Item = Self> {
         loss.subjects().into_iter().map(move |subject| {
             let with_effect = |signal| (signal, loss.effect(&Batch::ranked(loss, subject, signal)));
@@ -26,10 +32,12 @@ impl<'a> Ranking<'a> {
         })
     }
 
+    /// A batch whose responses differ only in `signal`.
     pub fn batch(&self, signal: Signal) -> Batch {
         Batch::ranked(self.loss, self.subject, signal)
     }
 
+    /// The signals on which training has the given effect.
     pub fn with_effect(&self, effect: Effect) -> impl Iterator<Item = Signal> {
         self.effects.iter().filter(move |(_, measured)| *measured == effect).map(|(signal, _)| *signal)
     }
@@ -73,7 +81,8 @@ impl<'a> Ranking<'a> {
         let rewards = loss.dependents(|e, _| batch.perturbed.iter().any(|(perturbed, _)| *perturbed == e));
         let is_state = |e: &ExprRef| matches!(loss.analysis.graph.expr(*e).op, Op::State(_));
 
-        // The totals are the expressions that depend on the signal and feed directly into an advantage.
+        // The total reward ends where a model's output, a signal of other responses or a baseline enters. A baseline is
+        // a state in a subtraction, or a reduction of the reward over the group.
         let advantages = loss.dependents(|e, part| match (&part.role, &loss.analysis.graph.expr(e).op) {
             (Role::Output(output), _) => output.is_live || output.kind == ForwardOutput::Value,
             (Role::Signal(..), _) => !loss.signals.follows(e, self.subject.rollout),
@@ -81,6 +90,7 @@ impl<'a> Ranking<'a> {
             _ => rewards.contains(&e) && part.reduced.0.contains(&self.subject.group),
         });
 
+        // The totals are the expressions that depend on the signal and feed directly into an advantage.
         let operands = advantages.iter().flat_map(|e| &loss.parts[e].operands);
         let mut totals = operands.filter(|e| rewards.contains(e) && !advantages.contains(e));
         totals.any(|total| {
@@ -105,6 +115,7 @@ impl<'a> Ranking<'a> {
     /// Whether an expression multiplies another value that has axes, as a mask or a weight does.
     fn is_factor(&self, e: ExprRef) -> bool {
         let graph = self.loss.analysis.graph;
+        // Whether the operand is `e` itself, after following names and selections of rows.
         let is_view = |mut operand| loop {
             operand = self.loss.analysis.bound(operand);
             match graph.expr(operand).op {
@@ -168,6 +179,7 @@ pub(super) fn truncation(ranking: &Ranking) -> Option<Diagnostic> {
     let graph = loss.analysis.graph;
     let tokens = graph.rollout(ranking.subject.rollout).tokens;
     let limit = graph.most(tokens)? as f64;
+    // Whether `e` is the length, and a longer response is favoured at the limit but not far below it.
     let pays_only_near_limit = |e: &ExprRef| {
         let effect =
             |lengths| loss.effect(&Batch { is_unfiltered: true, ..Batch::differing(ranking.subject, *e, lengths) });
@@ -190,15 +202,19 @@ pub(super) fn added_baseline(ranking: &Ranking) -> Option<Diagnostic> {
     let signal = ranking.with_effect(Effect::Raises).next()?;
     let size = ranking.subject.group.size as f64;
     let is_added = |pass: &mut Evaluation| {
+        // The signs of an element's contrast.
+        const BETTER: f64 = 1.0;
+        const WORSE: f64 = -1.0;
+
         let trained = pass.trained();
         let update = |row, side: f64| {
             trained.iter().find(|x| x.row == row && x.contrast * side > 0.0).map_or(f64::NAN, |x| x.update)
         };
 
-        // `side` is 1 for a better response and -1 for a worse one. The last row has `size - 2` more better
-        // responses than the first, which raises its mean reward.
-        let own_gain = update(0, 1.0) - update(0, -1.0);
-        let gain_from_mean = (update(SIZE - 1, -1.0) - update(0, -1.0)) * size / (size - 2.0);
+        // Compare the gain from a response's own reward with the gain from an equal rise in its group's mean. The last
+        // row has `size - 2` more better responses than the first, so its mean is higher.
+        let own_gain = update(0, BETTER) - update(0, WORSE);
+        let gain_from_mean = (update(SIZE - 1, WORSE) - update(0, WORSE)) * size / (size - 2.0);
         own_gain > ZERO && (gain_from_mean / own_gain - 1.0).abs() < 1e-6
     };
 
@@ -215,7 +231,7 @@ pub(super) fn entropy(ranking: &Ranking) -> Option<Diagnostic> {
     let (e, _) = loss.outputs().find(|(_, output)| output.is_live && output.kind == ForwardOutput::Entropy)?;
     let signal = ranking.with_effect(Effect::Raises).next()?;
 
-    // A target entropy is approached from below too.
+    // A loss that aims at a target entropy raises an entropy below the target, so try a very low one too.
     let effects = [0.01, 0.5].map(|entropy| {
         let batch = Batch { fixed: vec![(e, entropy)], ..ranking.batch(signal) };
         loss.measure(&batch, |pass| pass.elements(e).iter().map(|x| x.update).sum())

@@ -1,4 +1,7 @@
 //! The sign of a measurement over all variants of a batch.
+//!
+//! Some inputs of a loss are known only in a run. Each *variant* of a synthetic batch makes different guesses about
+//! them.
 
 use super::batch::Batch;
 use super::evaluation::{Evaluation, ZERO};
@@ -10,6 +13,7 @@ pub(super) enum Effect {
     Raises,
     /// Negative in some variant, and positive in none.
     Lowers,
+    /// Zero in every variant, up to rounding.
     Flat,
     /// A variant cannot be evaluated.
     Unknown,
@@ -37,10 +41,15 @@ impl Loss<'_> {
 
     /// Whether some variant has a gradient, and every such variant is faulty.
     pub fn always(&self, batch: &Batch, is_faulty: impl Fn(&mut Evaluation) -> bool) -> bool {
+        // Score faulty variants as negative and sound ones as positive. The effect is then `Lowers` exactly if at least
+        // one is faulty and none is sound.
         let verdict = |pass: &mut Evaluation| {
             let has_gradient = pass.trained().iter().any(|x| x.update.abs() > ZERO);
-            // One sound variant with a gradient makes the effect `Raises`.
-            f64::from(has_gradient) * if is_faulty(pass) { -1.0 } else { 1.0 }
+            match (has_gradient, is_faulty(pass)) {
+                (false, _) => 0.0,
+                (true, true) => -1.0,
+                (true, false) => 1.0,
+            }
         };
         self.measure(batch, verdict) == Effect::Lowers
     }

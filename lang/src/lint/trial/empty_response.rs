@@ -1,4 +1,7 @@
 //! The trial of the empty response, which must not count as a match on every row, or as a vote.
+//!
+//! The trial assumes that every response is the empty text, and folds constants through the program. If a reward is
+//! then earned whatever the row's data is, the model can learn to say nothing.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +62,8 @@ fn matches_every_row(ranking: &Ranking) -> Option<Diagnostic> {
     let graph = loss.analysis.graph;
     let signal = ranking.with_effect(Effect::Raises).find(|signal| {
         let expr = graph.expr(signal.expr);
-        // A column decides every other comparison. Skipping those saves compiling their patterns.
+        // Only a search *for* the response, which is then the second argument, can succeed on every row. Skipping other
+        // signals here avoids compiling their regular expressions.
         let reads_response = |arg: &ExprRef| loss.signals.inputs(*arg).rollouts.contains(&ranking.subject.rollout);
         if !matches!(expr.op, Op::OnText(_)) || !expr.args.get(1).is_some_and(reads_response) {
             return false;
@@ -80,6 +84,7 @@ fn matches_every_row(ranking: &Ranking) -> Option<Diagnostic> {
     ))
 }
 
+/// The value of every expression that is constant when all responses are empty.
 fn values_if_empty<'a>(loss: &Loss<'a>) -> BTreeMap<ExprRef, Known<'a>> {
     let mut known = BTreeMap::new();
     for e in (0..loss.analysis.graph.exprs.len() as u32).map(ExprRef) {
@@ -99,6 +104,8 @@ fn numbers_if_empty(loss: &Loss) -> Vec<(ExprRef, f64)> {
     numbers.collect()
 }
 
+/// Folds one expression for an empty response, given the `known` operands. `None` means that it is not known to be
+/// constant.
 fn evaluate<'a>(loss: &Loss<'a>, e: ExprRef, known: &BTreeMap<ExprRef, Known<'a>>) -> Option<Known<'a>> {
     use Known::{Number, Text};
     let expr = loss.analysis.graph.expr(e);
@@ -114,7 +121,7 @@ fn evaluate<'a>(loss: &Loss<'a>, e: ExprRef, known: &BTreeMap<ExprRef, Known<'a>
             Some(Member::Finished) => boolean(true),
             _ => *known.get(&loss.analysis.definition(*v)?)?,
         },
-        // The end token.
+        // An empty response still has its end token.
         (Op::Len(_), ..) => Number(1.0),
         (Op::Restrict(_), x, _) => x?,
         (Op::Select, Some(Number(holds)), _) => arg(if holds == 0.0 { 2 } else { 1 })?,

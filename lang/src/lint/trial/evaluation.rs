@@ -1,4 +1,8 @@
 //! The forward and backward pass of a loss on a synthetic batch.
+//!
+//! Each *part* (subexpression) of the loss is computed element by element on an autodiff tape. The element in hand is
+//! given by the cursor `Evaluation::position`. An operand is read at the same cursor, and ignores the axes that it
+//! lacks, which implements broadcasting. A *live* output is a model output that `train` differentiates.
 
 use super::batch::Batch;
 use super::loss::{Loss, Part, Role};
@@ -113,7 +117,8 @@ impl<'a> Evaluation<'a> {
         self.credit().iter().sum()
     }
 
-    /// The elements of the commonest operations, if every operand is a scalar or has the shape of the result.
+    /// A fast path that computes binary operations and names without the cursor. Returns `None` for other operations,
+    /// and unless every operand is a scalar or has the shape of the result.
     fn compute_aligned(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
         let operand = |index: usize| {
             let tensor = self.tensors[part.operands.get(index)?.0 as usize].as_ref()?;
@@ -129,6 +134,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
+    /// The general path, which moves the cursor over every element. Returns `None` if the operation is not modelled.
     fn compute_by_position(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
         self.position.fill(0);
         let mut elements = Vec::with_capacity(part.shape.count());
@@ -142,6 +148,7 @@ impl<'a> Evaluation<'a> {
         Some(elements)
     }
 
+    /// The current element of a part that the batch supplies. Model outputs become variables on the tape.
     fn input(&mut self, e: ExprRef, part: &Part) -> Option<Scalar> {
         let train = self.loss.train;
         // The passes of `train … over` have only the selected rows.
@@ -156,7 +163,8 @@ impl<'a> Evaluation<'a> {
         Some(if let Role::Output(_) = part.role { self.tape.variable(value) } else { value.into() })
     }
 
-    /// One element of an operation. The outer `None` means that the operation is not modelled.
+    /// Computes the current element of an operation. Returns `None` if the operation is not modelled, and `Some(None)`
+    /// if the element is in a row that is not selected.
     fn compute(&mut self, e: ExprRef, part: &Part) -> Option<Option<Scalar>> {
         let args = &part.operands;
         Some(match self.loss.analysis.graph.expr(e).op {
@@ -226,6 +234,7 @@ impl<'a> Evaluation<'a> {
         })
     }
 
+    /// The batch's dimension for an axis of the graph; `None` if the axis expands to several.
     fn dim(&self, axis: AxisId) -> Option<Dim> {
         match self.loss.axes[axis.0 as usize].0[..] {
             [dim] => Some(dim),
@@ -254,6 +263,7 @@ impl<'a> Evaluation<'a> {
         Some(self.tape.binary(op, x?, y?))
     }
 
+    /// The element of `args[0]` whose index along `dim` is the value of `args[1]`.
     fn gather(&mut self, args: &[ExprRef], dim: Dim) -> Option<Scalar> {
         self.read_at(args[0], dim, self.read(args[1])?.value as usize)
     }
@@ -268,7 +278,8 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// The elements along some axes. A full cycle leaves the position as it was.
+    /// Calls `element` at every position along `axes`, and collects the results. The cursor wraps around, so it ends
+    /// where it began.
     fn along(&mut self, axes: &Shape, element: impl Fn(&Self) -> Option<Scalar>) -> Vec<Scalar> {
         let mut elements = Vec::with_capacity(axes.count());
         for _ in 0..axes.count() {
@@ -278,13 +289,14 @@ impl<'a> Evaluation<'a> {
         elements
     }
 
+    /// Reduces a part's first operand. `argument` is a quantile's fraction, or Bessel's correction.
     fn reduce(&mut self, part: &Part, op: Reduce, argument: f64) -> Option<Scalar> {
         let elements = self.along(&part.reduced, |pass| pass.read(part.operands[0]));
         let is_dropped = elements.is_empty() && part.shape.find(DimKind::Rows).is_some();
         (!is_dropped).then(|| self.tape.reduce(op, &elements, argument))
     }
 
-    /// The index along `axis` of the element whose rank is the position along `into`.
+    /// Resolves `top`: if the cursor is at index k of `into`, returns the index along `axis` of the k-th largest `by`.
     fn ranked(&mut self, by: ExprRef, axis: AxisId, into: AxisId) -> Option<usize> {
         let dim = self.dim(axis)?;
         let keys = (0..dim.size).map(|index| (index, self.read_at(by, dim, index).map_or(f64::MIN, |x| x.value)));

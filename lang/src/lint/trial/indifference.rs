@@ -1,4 +1,7 @@
 //! Trials of a reward that has no effect, because a filter or a baseline removes it.
+//!
+//! A *signal* is an expression that scores responses. Its *levels* are the two values that it has on the worse and on
+//! the better responses of a synthetic batch. Its effect is *flat* if training favours neither kind.
 
 use super::batch::{Batch, LOGP};
 use super::direction::Ranking;
@@ -10,6 +13,10 @@ use super::signals::Signal;
 use crate::diag::Diagnostic;
 use crate::graph::{Binary, Elem, ForwardOutput, Op};
 
+/// Warns if the signals that are most certainly rewards all have a flat effect.
+///
+/// A second trial without row filters finds the cause: if an effect appears, a filter removed it, and otherwise the
+/// reward cancels out. Further batches then rule out that the first was merely unlucky.
 pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let (signal, _) = *ranking.effects.first()?;
@@ -35,11 +42,14 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
         _ => return None,
     };
 
-    // A filter may keep only the rows with a certain number of better responses, or with rewards in a certain range.
+    // Make sure that the effect is flat in other batches too.
     let size = ranking.subject.group.size;
+    // A filter may keep only the rows with a certain number of better responses. Try every count below 8, and beyond
+    // that steps of an eighth of the group.
     let other_counts = (2..size - 1)
         .filter(|count| *count < 8 || count % (size / 8) == 0)
         .map(|count| Batch { middle: Some(count), ..batch.clone() });
+    // A filter may also keep only the rows whose rewards are in a certain range.
     let other_scales = ranking.effects.iter().flat_map(|(other, _)| {
         other_levels(ranking, *other).into_iter().map(|levels| {
             let mut scaled = ranking.batch(Signal { levels, ..*other });
@@ -117,7 +127,10 @@ fn other_levels(ranking: &Ranking, signal: Signal) -> Vec<[f64; 2]> {
         let user = graph.expr(*e);
         let has_threshold =
             user.ty.elem == Elem::Bool || matches!(user.op, Op::Clamp | Op::Binary(Binary::Min | Binary::Max));
-        for arg in user.args.iter().filter(|_| has_threshold) {
+        if !has_threshold {
+            continue;
+        }
+        for arg in &user.args {
             if let Op::Number(x) = graph.expr(*arg).op
                 && x.abs() < LARGE
             {

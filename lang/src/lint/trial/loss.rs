@@ -1,4 +1,7 @@
 //! A loss prepared for trials: its expressions in the order of evaluation, and the inputs that a batch must supply.
+//!
+//! A *trial* evaluates the loss and its gradient on a small synthetic batch. A *signal* is an expression that scores
+//! responses, such as a reward. A model output is *live* if `train` recomputes it, with gradients, for every update.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,12 +52,15 @@ pub(super) struct Part {
 
 /// The source of an expression's values. A `usize` is the index of an assumption.
 pub(super) enum Role {
+    /// Computed from its operands. The batch supplies the values for all other roles.
     Computed,
     Signal(Signal, usize),
+    /// A boolean whose value is assumed.
     Condition(usize),
     Output(Output),
     /// A member that identifies the turn or step.
     Turn,
+    /// Any other input, such as a column, a length or a state.
     Unknown,
 }
 
@@ -62,8 +68,9 @@ pub(super) enum Role {
 pub(super) struct Output {
     pub kind: ForwardOutput,
     pub model: ModelId,
-    /// The rollout before any selection, and the selections, last first.
+    /// The rollout that the responses come from, before any selection such as `pick` or `top`.
     pub source: RolloutId,
+    /// The selections that were applied to `source`, last first.
     pub selections: Vec<Selection>,
     pub is_live: bool,
     /// Whether it equals the trained model's own output before the first update.
@@ -155,7 +162,8 @@ impl<'a> Loss<'a> {
         })
     }
 
-    /// The signals that change with one: all views of an episode's reward, or else only itself.
+    /// The signals that a batch must change together with `signal`, itself included. For an environment's reward these
+    /// are all rewards of the same episodes, such as `.reward` and `.turn_reward`.
     pub fn linked(&self, signal: Signal) -> impl Iterator<Item = Signal> {
         let episodes =
             |other: Signal| (other.kind == SignalKind::Episode).then(|| &self.signals.inputs(other.expr).rollouts);
@@ -164,6 +172,7 @@ impl<'a> Loss<'a> {
         views.chain([signal])
     }
 
+    /// One subject for each sampled rollout and each kind of its live outputs, log-probabilities or critic values.
     pub fn subjects(&self) -> Vec<Subject> {
         let mut subjects = vec![];
         for (_, output) in self.outputs().filter(|(_, output)| output.is_live) {
@@ -180,7 +189,8 @@ impl<'a> Loss<'a> {
         subjects
     }
 
-    /// The parts that satisfy a predicate, and those computed from them other than through a selection of rows.
+    /// The parts that satisfy `is_root`, and all parts computed from them. A selection of rows counts as depending on
+    /// the selected value, but not on its condition.
     pub fn dependents(&self, is_root: impl Fn(ExprRef, &Part) -> bool) -> BTreeSet<ExprRef> {
         let mut dependents = BTreeSet::new();
         for (e, part) in &self.parts {
@@ -198,6 +208,8 @@ impl<'a> Loss<'a> {
         Shape(axes.iter().flat_map(|axis| &self.axes[axis.0 as usize].0).copied().collect())
     }
 
+    /// Records an expression as a part, with its shape. Returns `None` if an operand is missing or the loss becomes too
+    /// large.
     fn add(&mut self, e: ExprRef, role: Role) -> Option<()> {
         let expr = self.analysis.graph.expr(e);
         let operands = self.operands(e, &role);
@@ -221,6 +233,8 @@ impl<'a> Loss<'a> {
         (self.elements <= MAX_ELEMENTS).then_some(())
     }
 
+    /// The expressions to evaluate before `e`. For a model output, these are the indices and keys that select its
+    /// responses.
     fn operands(&self, e: ExprRef, role: &Role) -> Vec<ExprRef> {
         let expr = self.analysis.graph.expr(e);
         let chooser = |selection: &Selection| match *selection {
@@ -235,6 +249,7 @@ impl<'a> Loss<'a> {
         }
     }
 
+    /// Decides where an expression's values come from, and allocates an assumption for a signal or a condition.
     fn role(&mut self, e: ExprRef) -> Role {
         let expr = self.analysis.graph.expr(e);
         let signal = self.signals.get(e);

@@ -1,4 +1,7 @@
 //! Trials of the log-probabilities that the trained model is compared with: a teacher's, a reference's or the sampler's.
+//!
+//! An output is *live* if `train` differentiates it, and *constant* otherwise. It is a *copy* if it equals the trained
+//! model's output before the first update. An element's *update* is its negative gradient.
 
 use super::batch::{Batch, LOGP};
 use super::effect::Effect;
@@ -59,6 +62,7 @@ fn faulty_distillation(loss: &Loss) -> Option<Diagnostic> {
     let teacher_ahead = Batch { fixed: vec![(e, LOGP + 0.1)], ..Batch::default() };
 
     if output.is_copy {
+        // The teacher starts out equal to the student. Training is stuck if there is a gradient only once they differ.
         let differing = subject.map_or(teacher_ahead, |subject| Batch::differing(subject, e, [LOGP, LOGP + 0.1]));
         let is_flat = |is_noisy| loss.measure(&Batch { is_noisy, ..Batch::default() }, largest_update) == Effect::Flat;
         // The model's confidence can be a reward by itself, so the gradient must also vanish where that varies.
@@ -73,6 +77,7 @@ fn faulty_distillation(loss: &Loss) -> Option<Diagnostic> {
                 .help("a teacher needs another checkpoint, or a `prompt:` that tells it more")
         })
     } else {
+        // The student is repelled if it rests while both agree, and lowers a logit that the teacher has higher.
         let is_repelled = output.kind == ForwardOutput::Distribution
             && loss.outputs().count() == 2
             && loss.measure(&teacher_ahead, |pass| pass.trained().iter().map(|x| x.update).sum()) == Effect::Lowers

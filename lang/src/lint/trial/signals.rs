@@ -1,4 +1,7 @@
 //! The expressions by which a program ranks responses, found by what they read and never by their names.
+//!
+//! Such an expression is called a *signal*. Examples are a reward call, `roll.text == answer` and `if roll.finished
+//! then 1 else 0`. A trial has no real responses, so it does not compute a signal, but sets it to one of two *levels*.
 
 use std::collections::BTreeSet;
 
@@ -39,6 +42,7 @@ pub(super) struct Inputs {
     /// Sampled rollouts, before any selection.
     pub rollouts: BTreeSet<RolloutId>,
     columns: BTreeSet<ValueId>,
+    /// Whether the text of a response is among the inputs.
     has_text: bool,
     /// Whether a signal with a direction is among them.
     has_reward: bool,
@@ -152,6 +156,7 @@ impl<'a> Signals<'a> {
                 }
             }
         }
+        // The condition of a row selection, its second operand, does not count as an input.
         if let Op::Restrict(_) = expr.op {
             operands.truncate(1);
         }
@@ -189,6 +194,7 @@ impl<'a> Signals<'a> {
                 Some((self.comparison(&expr.args)?, RISING))
             }
             Op::Binary(Binary::Ne) => Some((self.comparison(&expr.args)?, FALLING)),
+            // The distance from the correct answer, `abs(guess - answer)`, is 0 for a better response.
             Op::Unary(Unary::Abs) => {
                 let difference = graph.expr(self.analysis.bound(expr.args[0]));
                 let sides = (difference.op == Op::Binary(Binary::Sub)).then_some(&difference.args)?;
@@ -197,6 +203,7 @@ impl<'a> Signals<'a> {
             Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Words | TextOp::Chars) => {
                 Some((SignalKind::Measure, [1.0, 2.0]))
             }
+            // Any other expression over a reward is computed from that reward, and is no signal of its own.
             _ if inputs.has_reward => None,
             Op::Keyed { op: Reduce::Sum | Reduce::Count, matching: KeyMatch::Equal, .. } => {
                 let is_vote = self.inputs(expr.args[1]).has_text && self.inputs(expr.args[0]).rollouts.is_empty();
@@ -222,6 +229,7 @@ impl<'a> Signals<'a> {
                 return Some(SignalKind::Answer);
             }
 
+            // A target that the prompt does not show is a correct answer. Matching a shown one is only a rule.
             let prompts = response.rollouts.iter().filter_map(|rollout| match self.producer(*rollout)? {
                 NodeKind::Generate { prompt, .. } => self.inputs.get(prompt.0 as usize),
                 _ => None,

@@ -1,8 +1,13 @@
 //! Reverse-mode differentiation of scalars.
+//!
+//! Each differentiable operation appends an entry to a tape. Walking the tape backwards applies the chain rule.
 
 use crate::graph::{Binary, Reduce, Unary};
 
-/// A number and its entry on the tape. Entry 0 stands for all constants.
+/// The tape entry that all constants share. It also fills the unused operands of an entry.
+const CONSTANT: usize = 0;
+
+/// A number and the index of its entry on the tape.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Scalar {
     pub value: f64,
@@ -14,7 +19,7 @@ pub(super) struct Tape(Vec<[(usize, f64); 2]>);
 
 impl From<f64> for Scalar {
     fn from(value: f64) -> Self {
-        Scalar { value, entry: 0 }
+        Scalar { value, entry: CONSTANT }
     }
 }
 
@@ -31,7 +36,7 @@ impl Tape {
         const STEP: f64 = 1e-6;
         let value = op.apply(x.value);
         let derivative = match op {
-            _ if x.entry == 0 => return value.into(),
+            _ if x.entry == CONSTANT => return value.into(),
             Unary::Not | Unary::IsScored | Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => {
                 return value.into();
             }
@@ -40,7 +45,7 @@ impl Tape {
             Unary::Log => x.value.recip(),
             _ => (op.apply(x.value + STEP) - op.apply(x.value - STEP)) / (2.0 * STEP),
         };
-        self.push(value, [(x.entry, derivative), (0, 0.0)])
+        self.push(value, [(x.entry, derivative), (CONSTANT, 0.0)])
     }
 
     #[inline]
@@ -48,7 +53,7 @@ impl Tape {
         use Binary::*;
         let value = op.apply(x.value, y.value);
         let partials = match op {
-            _ if x.entry == 0 && y.entry == 0 => return value.into(),
+            _ if x.entry == CONSTANT && y.entry == CONSTANT => return value.into(),
             Eq | Ne | Lt | Le | Gt | Ge | And | Or => return value.into(),
             Add => [1.0, 1.0],
             Sub => [1.0, -1.0],
@@ -119,7 +124,7 @@ impl Tape {
                 }
             }
         }
-        gradients[0] = 0.0;
+        gradients[CONSTANT] = 0.0;
         gradients
     }
 
