@@ -45,8 +45,8 @@ pub struct CheckReport {
     pub diagnostics: Vec<Diagnostic>,
     /// Texts that the diagnostics' spans refer to.
     pub sources: Sources,
-    /// One sentence for each hub model whose configuration was not available, and for each dataset, reward and environment
-    /// that was not tried, and one if examples were not evaluated.
+    /// One sentence for each thing that could not be checked: a hub model whose configuration was not available, a
+    /// dataset, reward or environment that was not tried, or the `Example:` lines.
     pub unchecked: Vec<String>,
     /// The shell command that starts each inference server of the program.
     pub servers: Vec<String>,
@@ -190,7 +190,8 @@ impl Checker {
         if self.options.all_rows { Extent::All } else { Extent::Head }
     }
 
-    /// Downloads all but the weights of hub models. Returns errors for repositories that lack required files.
+    /// Downloads the configurations and tokenizers of hub models, and returns an error for each repository that lacks
+    /// required files. A model that is neither downloaded nor cached adds a sentence to `unchecked`.
     fn prefetch_configs(&mut self, graph: &Graph, folder: &Path, unchecked: &mut Vec<String>) -> Vec<Diagnostic> {
         let mut refusals = vec![];
         for model in HubModel::all(graph, folder) {

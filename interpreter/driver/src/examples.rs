@@ -1,4 +1,7 @@
 //! The check of the `Example:` lines of a program, its task and its libraries. One rank evaluates them all, as a run would.
+//!
+//! An example compiles to one job for each expression that it needs evaluated. The rank returns the outcomes of all
+//! jobs as one list, in the same order.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -37,11 +40,13 @@ pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> Exampl
 
     let examples = compile(program, compiled, &mut report.diagnostics);
     let jobs = Vec::from_iter(examples.iter().flat_map(|(_, jobs)| jobs));
-    let outcomes = match scripts {
-        _ if jobs.is_empty() => Ok(vec![]),
-        // The search for libtorch may start the project's Python.
-        Scripts::LeaveOut => Err("no process is started when scripts are disabled".into()),
-        _ => evaluate(json!(jobs)).map_err(|error| error.to_string()),
+    let outcomes = if jobs.is_empty() {
+        Ok(vec![])
+    } else if scripts == Scripts::LeaveOut {
+        // Starting a rank begins with a search for libtorch, which may run the project's Python.
+        Err(String::from("no process is started when scripts are disabled"))
+    } else {
+        evaluate(json!(jobs)).map_err(|error| error.to_string())
     };
 
     match outcomes.map(Vec::into_iter) {
@@ -50,8 +55,8 @@ pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> Exampl
         }
         Ok(mut outcomes) => {
             for (example, jobs) in &examples {
-                let own_outcomes = Vec::from_iter(outcomes.by_ref().take(jobs.len()));
-                report.diagnostics.extend(match own_outcomes.into_iter().collect::<Result<Vec<_>, _>>() {
+                let example_outcomes = Vec::from_iter(outcomes.by_ref().take(jobs.len()));
+                report.diagnostics.extend(match example_outcomes.into_iter().collect::<Result<Vec<_>, _>>() {
                     Ok(values) => example.mismatch(&values),
                     Err(error) => Some(example.not_evaluated(&[*error])),
                 });
@@ -64,16 +69,19 @@ pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> Exampl
     ExampleReport { diagnostics: rlhf_check::silence(report.diagnostics, &compiled.sources), ..report }
 }
 
-/// The examples that compile, each with its jobs. The others add to `diagnostics`.
+/// Compiles the examples of the program and of the files that it imports, and returns each with its jobs. An example
+/// that does not compile adds its error to `diagnostics`.
 fn compile(program: &Program, compiled: &Compiled, diagnostics: &mut Vec<Diagnostic>) -> Vec<(Example, Vec<EvalJob>)> {
     let mut ready = vec![];
+    let program_file = FileId(0);
     let user_sources =
-        compiled.sources.iter().filter(|(id, source)| *id == FileId(0) || compiled.imports.contains(&source.name));
+        compiled.sources.iter().filter(|(id, source)| *id == program_file || compiled.imports.contains(&source.name));
     for (id, source) in user_sources {
         // The imports of a task that the run has chosen are relative to the task's folder.
         let task = compiled.task.map(|task| Path::new(&compiled.sources.get(task).name));
-        let task_folder =
-            task.and_then(Path::parent).filter(|folder| id != FileId(0) && Path::new(&source.name).starts_with(folder));
+        let task_folder = task
+            .and_then(Path::parent)
+            .filter(|folder| id != program_file && Path::new(&source.name).starts_with(folder));
         let load = |path: &str| {
             let beside_task = task_folder.map(|folder| folder.join(path).display().to_string());
             program.imported_text(beside_task.filter(|path| compiled.imports.contains(path)).as_deref().unwrap_or(path))

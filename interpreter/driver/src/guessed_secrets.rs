@@ -8,7 +8,7 @@ use rlhf_lang::source::Sources;
 
 const THROUGH_A_PARAM: &str = "pass it in a param of type `secret` if it is one, or of type `public` to have it shown";
 
-/// One hint for each guess that no comment allows.
+/// Returns a hint for each param or reward argument that looks like a secret, unless an `// allow(L018)` covers it.
 pub fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let is_allowed = |hint: &Diagnostic| {
         hint.span().is_some_and(|span| {

@@ -70,7 +70,8 @@ impl Params {
                     last.pop();
                     *last += &format!(",{part}");
                 }
-                // A sentence would silently become a variant per clause.
+                // This is probably prose, as in `system=Be brief, please`, which a sweep must not split into two
+                // values.
                 Some(_) if part.starts_with(char::is_whitespace) => {
                     return Err(Error::usage(
                         format!("`{name}={list}` has a comma before a space, so it could be one value or several"),
@@ -166,7 +167,8 @@ impl Params {
 }
 
 impl Value {
-    /// Sets the param `name` of a program, which compiles to `declared`.
+    /// Gives the param `name` of a program this value. If the value comes from a params file, paths in it are resolved
+    /// against that file's folder. This needs `declared`, the compiled program, which tells which params hold paths.
     pub fn assign(&self, name: &str, program: &mut Program, declared: Option<&Compiled>) {
         let path = self
             .origin
@@ -191,6 +193,7 @@ impl Origin {
         let is_path = |param: &Param| param.name == name && ["path", "checkpoint"].contains(&&*param.ty);
 
         let has_task = declared.task.is_some();
+        // `name=value` either replaces the source of a `data`, `reward` or `env` item of that name, or sets a param.
         let replaced_item = declared.replaceable.iter().find(|item| item.name.text == name);
         match replaced_item.map(|item| item.keyword) {
             Some("data") => {
@@ -202,6 +205,7 @@ impl Origin {
                 ScoreEntry::Model(path) => resolve(path),
                 _ => None,
             })),
+            // A reward or an environment is given as `FILE:NAME`.
             Some(_) => resolve_function(value),
             None if has_task && name == "task" && value.ends_with(".rlhf") => resolve(value),
             None if declared.params.iter().any(is_path) => resolve(value),
@@ -218,18 +222,24 @@ impl Origin {
         (exists && !text.is_empty()).then_some(beside)
     }
 
-    /// Returns the absolute path of a relative one that exists beside the params file, unless a program in `folder` finds
-    /// that file anyway.
+    /// Makes the path `text` absolute, if it exists relative to the params file. Returns `None` if it does not, or if a
+    /// program in `folder` finds the same file by the unchanged path.
     fn path(&self, text: &str, folder: &Path) -> Option<String> {
+        if text.is_empty() {
+            return None;
+        }
+
         let beside = disk::parent(Path::new(&self.file.name)).join(text);
-        let target = beside.canonicalize().ok().filter(|_| !text.is_empty())?;
-        let usual = files::find(folder, text).and_then(|path| path.canonicalize().ok());
+        let target = beside.canonicalize().ok()?;
+        let found_by_program = files::find(folder, text).and_then(|path| path.canonicalize().ok());
         let absolute = std::path::absolute(beside).ok()?;
-        (usual != Some(target)).then(|| absolute.display().to_string())
+        (found_by_program != Some(target)).then(|| absolute.display().to_string())
     }
 
-    /// Points the compiler's diagnostics about the name or the value of the param `name` at its line. The file joins the sources
-    /// only then, since a run stores its sources as libraries.
+    /// Makes the compiler's diagnostics about the param `name` point at its line in the params file.
+    ///
+    /// The file is added to the sources only if there is such a diagnostic, since a run would store it as if it were a
+    /// library.
     pub fn locate(&self, name: &str, compiled: &mut Compiled) {
         let Compiled { override_problems, diagnostics, sources, .. } = compiled;
         for problem in override_problems.iter().filter(|problem| problem.name == name) {

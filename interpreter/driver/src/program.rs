@@ -37,7 +37,8 @@ pub struct Program {
     pub(crate) origins: Vec<(String, Origin)>,
     /// Texts of imported files, by the paths in the program. Other imports are read from `folder`.
     pub(crate) libraries: Vec<(String, String)>,
-    /// The folder that holds [`replaced::FROM_PYTHON`].
+    /// The parent of the folder [`replaced::FROM_PYTHON`], in which the Python package has stored the objects (tables,
+    /// functions) that were passed as params.
     pub(crate) objects: Option<PathBuf>,
     /// Whether it was read from a run directory, whose params do not depend on the working directory.
     pub(crate) is_stored: bool,
@@ -110,16 +111,22 @@ impl Program {
         Params::read(&[path])?.apply(self)
     }
 
+    /// Overrides a param, in place of any earlier override of it.
+    ///
+    /// The value may hold the paths of stored Python objects. These are shortened to begin at
+    /// [`replaced::FROM_PYTHON`], so that the value is the same wherever that folder is. The removed prefix is kept in
+    /// `self.objects`.
     pub(crate) fn set_param(&mut self, name: &str, value: String) {
         self.params.retain(|(other, _)| other != name);
         self.origins.retain(|(other, _)| other != name);
 
-        // The value may name stored Python objects. Their parent folder moves to `self.objects`, so that the param is the
-        // same wherever they are. A list of rewards keeps all its objects in one folder, so the first is enough.
+        // A stored function is written `PATH:stored`. All those of a list are in one folder, so the first is enough.
         let first_object = value.split_inclusive(":stored,").next().unwrap_or_default();
         let parent = replaced::split_stored(first_object).map(|(parent, _)| parent);
+        // Other entries of the list may precede that object's absolute path.
         let parent =
             parent.map(|parent| parent.rsplit_once(",/").map_or(parent.into(), |(_, last)| format!("/{last}")));
+        // A program has one such prefix. The path of an object in another place stays complete.
         let parent = parent.filter(|parent| self.objects.as_ref().is_none_or(|known| known == Path::new(parent)));
 
         let folder = format!("{}{}", parent.as_deref().unwrap_or_default(), replaced::FROM_PYTHON);
@@ -132,13 +139,19 @@ impl Program {
         let text = String::from_utf8(bytes).map_err(|_| {
             Error::usage(format!("`{name}` is not UTF-8 text"), "a program is a text file, such as `grpo.rlhf`")
         })?;
+        // A program that Python has given as text has no folder of its own, so its paths are relative to the working
+        // directory.
         if replaced::split_stored(&name).is_some() {
             return Ok(Program::from_text(PROGRAM, text, "."));
         }
         Ok(Program { file: Some(path.into()), ..Program::from_text(&name, text, disk::parent(path)) })
     }
 
-    /// Compiles the program, reading its imports from its folder.
+    /// Compiles the program, reading its imports from its folder, and registers its secrets for masking.
+    ///
+    /// Some overrides can only be completed once the program's declarations are known, so this compiles up to three
+    /// times: with the params as given, with the path of the task resolved, and with the paths of replaced sources and
+    /// the model's width.
     #[doc(hidden)]
     pub fn compile(&self) -> Compiled {
         let load = |path: &str| self.imported_text(path);
@@ -148,10 +161,13 @@ impl Program {
 
         let mut compiled = compile(&self.params);
         let mut overrides = self.params.clone();
-        if replaced::resolve_task(self, &compiled, &mut overrides) {
+        let has_task_changed = replaced::resolve_task(self, &compiled, &mut overrides);
+        if has_task_changed {
             compiled = compile(&overrides);
         }
-        if let Some(graph) = compiled.graph.as_ref().filter(|_| !self.is_stored) {
+        if !self.is_stored
+            && let Some(graph) = &compiled.graph
+        {
             let mut resolved = replaced::resolved_overrides(self, &compiled, graph, overrides.clone());
             resolved.extend(model_width::setting(graph, &self.folder));
             if resolved != overrides {
@@ -159,7 +175,11 @@ impl Program {
             }
         }
 
-        compiled.diagnostics.extend(compiled.task.and(compiled.graph.as_ref()).and_then(replaced::example_reward));
+        if compiled.task.is_some()
+            && let Some(graph) = &compiled.graph
+        {
+            compiled.diagnostics.extend(replaced::example_reward(graph));
+        }
         task_files::locate(&mut compiled, &self.folder);
         if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
             replaced::locate(graph, objects);
@@ -195,7 +215,10 @@ impl Program {
         }
 
         let is_object = replaced::split_stored(path).is_some();
-        let folder = self.objects.as_ref().filter(|_| is_object).unwrap_or(&self.folder);
+        let folder = match &self.objects {
+            Some(objects) if is_object => objects,
+            _ => &self.folder,
+        };
         String::from_utf8(read(&within(folder, path)).ok()?).ok()
     }
 

@@ -1,4 +1,9 @@
-//! The files behind replaced sources: paths from the command line, objects of a Python process, and the shipped example rows.
+//! Resolves and stores the files of replaced sources.
+//!
+//! The *source* of a `data`, `reward` or `env` item is the file or function that it reads. An override such as
+//! `prompts=mine.jsonl` or `score=reward.py:f` *replaces* it. From Python, the value can also be a table or a function,
+//! which the package writes to a file in [`FROM_PYTHON`]: a *stored object*. The *example rows* are the data files that
+//! come with the shipped programs.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +23,8 @@ use crate::run_dir::saved_model::SavedModel;
 /// Paths in params begin at this folder, and its files are named by digest, so a param's value is the same anywhere.
 pub const FROM_PYTHON: &str = rlhf_data::FROM_PYTHON;
 
-/// Splits the path of a file in [`FROM_PYTHON`] into the folder above that one and the rest.
+/// Splits the path of a stored object, `PARENT/FROM_PYTHON/NAME-DIGEST.EXT`, into `PARENT/` and the rest. Returns
+/// `None` for any other path.
 pub fn split_stored(path: &str) -> Option<(&str, &str)> {
     let (folder, name) = path.rsplit_once('/')?;
     let (_, digest) = name.split_once('.')?.0.rsplit_once('-')?;
@@ -36,7 +42,10 @@ pub fn portable(path: &str) -> &str {
 /// Makes the path of `task=FILE` absolute, if the file is in the working directory. Returns whether that has changed it.
 pub fn resolve_task(program: &Program, compiled: &Compiled, overrides: &mut Overrides) -> bool {
     let chooses_task = !program.is_stored && compiled.params.iter().any(|param| param.ty == "task");
-    let Some((_, task)) = overrides.iter_mut().find(|(name, _)| chooses_task && name == "task") else { return false };
+    if !chooses_task {
+        return false;
+    }
+    let Some((_, task)) = overrides.iter_mut().find(|(name, _)| name == "task") else { return false };
     if !compiled.imports.contains(task) || split_stored(task).is_some() {
         return false;
     }
@@ -91,7 +100,10 @@ pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
     let is_replaced = |name: &str| graph.params.iter().any(|param| param.name == name && param.source().is_some());
     let is_example =
         |reward: &&Reward| matches!(&reward.source, RewardSource::Python { file, .. } if file == "envs/last_number.py");
-    let reward = graph.rewards.iter().find(is_example).filter(|_| is_replaced("prompts") && !is_replaced("score"))?;
+    let reward = graph.rewards.iter().find(is_example)?;
+    if !is_replaced("prompts") || is_replaced("score") {
+        return None;
+    }
 
     let message = "without `score=`, a response is right if its last number is that of the column `answer`";
     let help = "name a reward, as in `score=reward.py:score`; `score=task` keeps this one";
@@ -100,6 +112,7 @@ pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
 
 /// Rewrites those entries of `score=` for which `change` has a new text.
 pub fn map_scores(list: &str, change: impl Fn(&ScoreEntry) -> Option<String>) -> String {
+    // The path of an existing file may contain commas, and is then not split into entries.
     let is_one_file =
         list.rsplit_once(':').is_some_and(|(file, function)| !function.contains(',') && Path::new(file).is_file());
     let entries = if is_one_file { vec![ScoreEntry::Python(list.into())] } else { ScoreEntry::list(list) };
@@ -114,7 +127,7 @@ fn model_of_run(path: &str) -> Option<String> {
     Some(run.join(model.name).display().to_string())
 }
 
-/// Points the replaced sources that are in [`FROM_PYTHON`] to that folder in `dir`, if it has them.
+/// Makes the graph read each stored object from the folder [`FROM_PYTHON`] in `dir`, if the object's file exists there.
 pub fn locate(graph: &mut Graph, dir: &Path) {
     for path in stored_paths(graph) {
         if let Ok(file) = dir.join(portable(path)).canonicalize() {
@@ -131,7 +144,8 @@ pub fn store(graph: &mut Graph, out: &Path) -> io::Result<()> {
         for file in [library, path].iter().filter(|file| file.exists()) {
             let copy = out.join(FROM_PYTHON).join(file.file_name().unwrap_or_default());
             if copy.canonicalize().ok() != Some(file.canonicalize()?) {
-                // A temporary file is private, as a function's globals may hold secrets.
+                // A pickled function's globals may hold secrets. The copy keeps the temporary file's owner-only
+                // permissions.
                 let mut staged = tempfile::NamedTempFile::new_in(disk::parent(&copy))?;
                 io::copy(&mut std::fs::File::open(file)?, staged.as_file_mut())?;
                 staged.as_file().sync_all()?;
@@ -143,6 +157,7 @@ pub fn store(graph: &mut Graph, out: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the graph's paths of data and of Python code that an override has set to a stored object.
 fn stored_paths(graph: &mut Graph) -> Vec<&mut String> {
     let code = graph.rewards.iter_mut().filter_map(|reward| match &mut reward.source {
         RewardSource::Python { file, .. } => Some(file),
@@ -169,6 +184,7 @@ fn absolute(param: &Param, source: &str, program: &Program) -> String {
 
     if param.ty == "data" {
         let entry = |path: &str| {
+            // Anything but a data file may have a suffix, as in `DIRECTORY:SPLIT`.
             let name = if DataFormat::of_file(path).is_some() { path } else { path.split(':').next().unwrap_or(path) };
             let is_found =
                 |folder: &Path| files::find(folder, name).is_some() || !rlhf_data::glob_files(folder, path).is_empty();
@@ -186,6 +202,7 @@ fn absolute(param: &Param, source: &str, program: &Program) -> String {
     local.map_or(source.into(), |(file, function)| format!("{}:{function}", file.display()))
 }
 
+/// Whether `path` names a shipped data file, and the user has no file of that name with other contents.
 fn is_example(folder: &Path, path: &str) -> bool {
     let Some((_, rows)) = rlhf_shipped::data().iter().find(|(name, _)| *name == path) else { return false };
     let is_same = |file: PathBuf| program::read(&file).is_ok_and(|bytes| bytes == rows.as_bytes());

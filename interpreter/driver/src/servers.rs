@@ -60,6 +60,8 @@ impl ServerCommand {
         let checkpoint = graph.head(model).checkpoint()?;
 
         let config = rlhf_hub::local_config(checkpoint, folder).and_then(|dir| Config::load(&dir).ok());
+        // With transfer by disk, a server can load a LoRA adapter in place of whole weights. It must then be started
+        // with a supported LoRA rank that is at least that of its largest adapter.
         let adapter_calls = calls().filter(|(.., engine)| {
             engine.transfer == Transfer::Disk && config.as_ref().is_none_or(servers_read_adapters)
         });
@@ -78,7 +80,9 @@ impl ServerCommand {
         match engine.kind {
             EngineKind::Vllm => {
                 words.extend(engine.token.iter().map(|key| format!("VLLM_API_KEY=\"${key}\"")));
-                words.extend(lora_rank.map(|_| "VLLM_ALLOW_RUNTIME_LORA_UPDATING=1".into()));
+                if lora_rank.is_some() {
+                    words.push("VLLM_ALLOW_RUNTIME_LORA_UPDATING=1".into());
+                }
                 words.push(format!(
                     "VLLM_SERVER_DEV_MODE=1 vllm serve {name} --logprobs-mode processed_logprobs --max-model-len auto"
                 ));
@@ -90,7 +94,9 @@ impl ServerCommand {
                 words.push(format!("python3 -m sglang.launch_server --model-path {name}"));
                 words.extend(engine.token.iter().map(|key| format!("--api-key \"${key}\"")));
                 words.extend(engine.admin_variable().map(|key| format!("--admin-api-key \"${{{key}:?}}\"")));
-                words.extend(lora_rank.map(|_| "--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into()));
+                if lora_rank.is_some() {
+                    words.push("--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into());
+                }
             }
         }
         words.extend(lora_rank.map(|lora_rank| format!("--enable-lora --max-lora-rank {lora_rank}")));

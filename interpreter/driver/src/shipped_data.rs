@@ -1,11 +1,12 @@
-//! Unpacking of the shipped algorithms' data, which may be embedded in the executable while ranks read files.
+//! Writes the data of the shipped algorithms into a cache folder. That data may be embedded in the executable, and
+//! ranks can only read files.
 
 use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
 
-/// Returns the folder from which a shipped program reads its data. The user's files of the same names in the working directory
-/// come first.
+/// Returns the folder from which a shipped program, given by its text, reads its data. That is the working directory if
+/// it has any of the files. Otherwise the files are unpacked into the first cache that can be written.
 pub fn folder(program: &str) -> PathBuf {
     let working_dir = PathBuf::from(".");
     if named_by(program).any(|(path, _)| Path::new(path).exists()) {
@@ -17,8 +18,8 @@ pub fn folder(program: &str) -> PathBuf {
     unpacked.unwrap_or(working_dir)
 }
 
-/// Unpacks missing data again for a resumed run, if it came from a cache that may have been cleared since. The run may be of an
-/// earlier version, whose files that still exist stay as they are.
+/// Unpacks a resumed run's data again if its `folder` is in a cache, which may have been cleared since. Existing files
+/// are not overwritten, since the run may have begun with the data of an earlier version.
 pub fn restore(program: &str, folder: &Path) {
     if caches().any(|cache| Some(&*cache) == folder.parent()) {
         // The data check reports files that could not be written.
@@ -31,8 +32,8 @@ pub fn is_complete(text: &str, folder: &Path) -> bool {
     named_by(text).all(|(path, _)| rlhf_base::files::find(folder, path).is_some())
 }
 
-/// Lists the caches. Each version has its own folder in them, so that an upgrade changes no rows under a run. The second is for
-/// containers without a home.
+/// Lists the cache roots: the user's, and one in the working directory for containers without a home. Each version of
+/// rlhf has its own folder in them, so that an upgrade does not change the data of an unfinished run.
 fn caches() -> impl Iterator<Item = PathBuf> {
     let roots = disk::cache("shipped").into_iter().chain([".cache/rlhf/shipped".into()]);
     roots.filter_map(|root| std::path::absolute(root).ok())

@@ -1,4 +1,7 @@
-//! The files that a task names. They are beside the task, whereas the paths of a graph are relative to the program's folder.
+//! Resolves the paths in a task: the `.rlhf` text that supplies a program's data and rewards.
+//!
+//! A task's paths are relative to its own folder, but all paths of a graph are read relative to the program's folder.
+//! Where the two folders differ, the task's paths must be made absolute.
 
 use std::path::Path;
 
@@ -10,13 +13,15 @@ use rlhf_workers::process::UserCode;
 
 use crate::{replaced, shipped_data};
 
-/// Makes the task's paths absolute, unless the program in `folder` finds the same files by them.
+/// Makes the task's paths in the graph absolute. Returns `None` if it leaves the graph alone, for example because there
+/// is no task, or the program in `folder` finds the task's files already.
 pub fn locate(compiled: &mut Compiled, folder: &Path) -> Option<()> {
     let task = compiled.task?;
     let source = compiled.sources.get(task);
     let graph = compiled.graph.as_mut()?;
 
     let task_folder = match rlhf_stdlib::declarations(&source.name) {
+        // A shipped task, whose files may have to be unpacked.
         Some(_) if shipped_data::is_complete(&source.text, folder) => return None,
         Some(_) => shipped_data::folder(&source.text),
         // A task that Python gives as text has no folder of its own.
@@ -36,11 +41,13 @@ pub fn locate(compiled: &mut Compiled, folder: &Path) -> Option<()> {
 fn locate_data(graph: &mut Graph, task: FileId, task_folder: &Path) {
     let is_replaced = |name: &str| {
         let source = graph.params.iter().find(|param| param.name == name).and_then(|param| param.source());
-        // A held-out share has the path of the training rows.
+        // A number, as in `held=0.1`, names no file: it holds out a share of the training rows, whose path is still the
+        // task's.
         source.is_some_and(|source| source.parse::<f64>().is_err())
     };
     for data in graph.data.iter_mut().filter(|data| data.span.file == task && !is_replaced(&data.name)) {
-        // A file that the task lacks must not be found among the examples of a shipped program.
+        // A data file that is neither beside the task nor in the working directory gets the task's folder too. Left
+        // relative, its path could match an example file of a shipped program instead of being reported as missing.
         let is_file = DataFormat::FILES.contains(&data.format);
         let locate = |path: &str| match files::within(task_folder, path) {
             beside if beside.exists() || is_file && !Path::new(path).exists() => beside.display().to_string(),

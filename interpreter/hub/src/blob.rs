@@ -40,8 +40,9 @@ impl FileMetadata {
             return None;
         }
 
+        // The `Content-Length` of a redirect is that of its own body, not of the file.
         let redirected = (300..400).contains(&response.status());
-        let content_length = response.header("Content-Length").filter(|_| !redirected);
+        let content_length = if redirected { None } else { response.header("Content-Length") };
         let size = response.header("X-Linked-Size").or(content_length);
         Some(FileMetadata { etag: etag.into(), size: size.and_then(|size| size.parse().ok()) })
     }
@@ -82,7 +83,8 @@ pub fn download(
         return Err(HubError::permanent(message).help("set HF_HOME to move the cache"));
     }
 
-    // If the check fails after resuming, the old part may be corrupt: retry once from the start.
+    // There are at most two attempts. If a resumed download fails verification, its old part may be corrupt, so it is
+    // repeated from the start. A download from the start that fails verification is an error.
     for is_resumed in [partial.length > 0, false] {
         let size = partial.download_rest(client, url, metadata.size, progress)?;
         let Some(mismatch) = partial.mismatch(metadata, size) else {
@@ -139,14 +141,14 @@ impl PartialFile {
         progress: &dyn Progress,
     ) -> Result<Option<u64>, HubError> {
         let mut farthest = self.length;
-        let mut tries = 0;
+        let mut failures_without_progress = 0;
         while size.is_none_or(|size| self.length < size) {
             let Err(failure) = self.fetch(client, url, &mut size, progress) else {
                 break;
             };
-            tries = if self.length > farthest { 0 } else { tries + 1 };
+            failures_without_progress = if self.length > farthest { 0 } else { failures_without_progress + 1 };
             farthest = farthest.max(self.length);
-            if !failure.is_retryable || tries == MAX_TRIES {
+            if !failure.is_retryable || failures_without_progress == MAX_TRIES {
                 return Err(failure);
             }
             std::thread::sleep(RETRY_PAUSE);

@@ -32,6 +32,7 @@ impl CachedRepo {
     /// Returns the revision's snapshot if it exists, even if incomplete.
     pub fn snapshot(&self) -> Option<Snapshot> {
         let reference = fs::read_to_string(self.folder.join("refs").join(&self.revision));
+        // A revision without a file in `refs/` may itself be a commit.
         let commit = reference.unwrap_or_else(|_| self.revision.clone());
         let snapshot = self.snapshot_at(commit.trim());
         snapshot.folder.is_dir().then_some(snapshot)
@@ -58,7 +59,8 @@ impl CachedRepo {
         let parent = link_path.parent().unwrap_or(&snapshot.folder);
         fs::create_dir_all(parent)?;
 
-        // A relative link stays right when the cache is moved.
+        // The link is relative, so that the cache can be moved. It climbs out of the file's folders and the two levels
+        // of `snapshots/COMMIT`.
         let to_repo = "../".repeat(file.matches('/').count() + 2);
         let target = format!("{to_repo}blobs/{etag}");
         match std::os::unix::fs::symlink(&target, &link_path) {
@@ -110,7 +112,8 @@ impl CachedRepo {
                 Err(_) => return Ok(None),
             }
 
-            // The previous holder may have deleted the lock file, and then the next process locks a new one.
+            // The previous holder may have deleted the file while this process waited. A lock on a deleted file
+            // excludes nobody, so try again unless the path still names the locked file.
             let is_same_file = fs::metadata(&path).is_ok_and(|on_disk| {
                 let locked = file.metadata();
                 locked.is_ok_and(|locked| (locked.dev(), locked.ino()) == (on_disk.dev(), on_disk.ino()))
@@ -133,7 +136,7 @@ impl Drop for Lock {
     /// Removes the lock file. A waiting process sees that it is gone, or finds the blob.
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
-        // Folders that contain other locks stay.
+        // Remove the repository's lock folder and `.locks` too, if they are empty.
         for folder in self.path.ancestors().skip(1).take(2) {
             let _ = fs::remove_dir(folder);
         }

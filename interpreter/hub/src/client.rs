@@ -107,8 +107,9 @@ impl<'s> Client<'s> {
             self.has_connected.set(true);
 
             let location = response.header("Location").map(|location| url.join(location));
-            let next = match location.filter(|_| (300..400).contains(&response.status())) {
-                Some(Ok(next)) => next,
+            let is_redirect = (300..400).contains(&response.status());
+            let next = match location {
+                Some(Ok(next)) if is_redirect => next,
                 _ => return Ok(response),
             };
 
@@ -138,8 +139,9 @@ impl<'s> Client<'s> {
         if let RequestKind::From(start @ 1..) = kind {
             request = request.set("Range", &format!("bytes={start}-"));
         }
-        let token = self.settings.token.as_ref().filter(|_| self.is_hub(url));
-        if let Some(token) = token {
+        if let Some(token) = &self.settings.token
+            && self.is_hub(url)
+        {
             request = request.set("Authorization", &format!("Bearer {}", token.text.expose()));
         }
 

@@ -1,4 +1,8 @@
 //! Resolution and download of datasets by their Hugging Face id.
+//!
+//! Only the files of the requested split, such as `train`, are downloaded. They are selected from the repository's
+//! *file list* with the help of its *cards*, the metadata files that describe the splits. A *snapshot* is the cached
+//! part of one commit.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +34,8 @@ pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<Pa
     let settings = Settings::of_environment();
     let snapshot = cached_snapshot(&settings, &name);
     let usable = snapshot.as_ref().filter(|snapshot| has_split(snapshot, data, folder));
-    // Without the file list, the split may have files that are not cached.
+    // Only a cached file list proves that the split is complete. Without one, ask the hub, and fall back to the
+    // snapshot if that fails.
     if let Some(snapshot) = usable.filter(|snapshot| snapshot.files().is_some()) {
         return Ok(snapshot.folder.clone());
     }
@@ -43,7 +48,7 @@ pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<Pa
             return Ok(snapshot.folder.clone());
         }
         (Err(failure), None) => {
-            // A missing split can be reported from the cached file list.
+            // If the cached file list shows that there is no such split, report that rather than the failed request.
             if let Some(split) = snapshot.and_then(|snapshot| cached_split(&snapshot, data)) {
                 split?;
             }
@@ -75,7 +80,7 @@ pub fn local_dataset(data: &Data, folder: &Path) -> Option<PathBuf> {
 }
 
 fn repo_id(data: &Data) -> Option<RepoId> {
-    RepoId::parse(&data.path, RepoKind::Dataset).filter(|_| !is_path(&data.path))
+    if is_path(&data.path) { None } else { RepoId::parse(&data.path, RepoKind::Dataset) }
 }
 
 /// Selects the split's files from the cached file list and dataset cards; `None` if those are not cached.

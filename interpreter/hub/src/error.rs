@@ -178,14 +178,16 @@ fn certificate_help() -> String {
     }
 }
 
-/// Parses the rate limit's delay. `"api";r=0;t=55` means no request is left for 55 seconds, or a fraction more; mirrors send
-/// Retry-After.
+/// Returns the delay that a rate-limited response asks for.
+///
+/// The hub sends a `RateLimit` header such as `"api";r=0;t=55`: 0 requests remain, and the limit resets in 55 seconds.
+/// One second is added for the omitted fraction. Mirrors send the seconds in `Retry-After` instead.
 fn retry_delay(rate_limit: &str, retry_after: &str) -> Option<Duration> {
     let part = |name: &str| {
         let mut parts = rate_limit.split(';').map(str::trim);
         parts.find_map(|part| part.strip_prefix(name)?.parse::<u64>().ok())
     };
-    let reset = part("t=").filter(|_| part("r=") == Some(0));
+    let reset = if part("r=") == Some(0) { part("t=") } else { None };
     let seconds = reset.map(|reset| reset + 1);
     let seconds = seconds.or_else(|| retry_after.trim().parse().ok());
     seconds.map(Duration::from_secs)

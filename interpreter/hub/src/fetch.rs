@@ -24,8 +24,9 @@ pub enum Weights {
     Skip,
 }
 
-/// Returns a checkpoint's cache directory with these parts; with only its configuration if the model is unsupported. The hub is
-/// contacted only if a file is, or may be, missing.
+/// Returns a checkpoint's directory in the cache, after downloading those of the `parts` that are missing. The hub is
+/// contacted only if a file is, or may be, missing. Of an unsupported model only `config.json` is downloaded, which is
+/// enough to refuse it.
 pub fn resolve(
     settings: &Settings,
     name: &RepoId,
@@ -35,6 +36,7 @@ pub fn resolve(
 ) -> Result<PathBuf, HubError> {
     let snapshot = cached_snapshot(settings, name);
     let has_parts = |snapshot: &Snapshot| directory::missing(&snapshot.folder, parts).is_empty();
+    // If weights are skipped, they need not be cached: it is enough that the cached file list shows them on the hub.
     let is_sufficient = |snapshot: &&Snapshot| {
         let hub_has_parts = || snapshot.files().is_some_and(|listed| first_missing(&listed, parts).is_none());
         is_refused(&snapshot.folder)
@@ -59,8 +61,10 @@ pub fn resolve(
 /// Returns the first required file that a repository's list lacks.
 fn first_missing(files: &[String], parts: Parts) -> Option<&'static str> {
     let has = |file: &str| files.iter().any(|listed| listed == file);
+    if !has(CONFIG) {
+        return Some(CONFIG);
+    }
     match parts {
-        _ if !has(CONFIG) => Some(CONFIG),
         Parts::All | Parts::Shape if !has("tokenizer.json") => Some("tokenizer.json"),
         Parts::All if !has(WEIGHTS) && !has(INDEX) => Some(WEIGHTS),
         _ => None,

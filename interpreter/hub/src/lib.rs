@@ -102,7 +102,9 @@ fn from_hub(
              {cache_note}"
         )
     });
-    if let Some(path) = legacy_default_model().filter(|_| checkpoint == DEFAULT_MODEL) {
+    if checkpoint == DEFAULT_MODEL
+        && let Some(path) = legacy_default_model()
+    {
         help += &format!("; an earlier set-up made one like it: `base={}`", path.display());
     }
 

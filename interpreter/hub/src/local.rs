@@ -26,9 +26,13 @@ pub fn portable_name(checkpoint: &str, folder: &Path) -> String {
     path.map_or(name.into(), |path| path.display().to_string())
 }
 
+/// Returns the checkpoint's directory or cached snapshot, if it has `file`. `folder` is the program's folder.
 fn folder_with_file(checkpoint: &str, folder: &Path, file: &str) -> Option<PathBuf> {
     let directory = files::find(folder, checkpoint).or_else(|| {
-        let name = RepoId::parse(checkpoint, RepoKind::Model).filter(|_| !is_path(checkpoint))?;
+        if is_path(checkpoint) {
+            return None;
+        }
+        let name = RepoId::parse(checkpoint, RepoKind::Model)?;
         Some(cached_snapshot(&Settings::of_environment(), &name)?.folder)
     })?;
     if directory.join(file).is_file() {

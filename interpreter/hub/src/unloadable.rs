@@ -12,7 +12,8 @@ use serde_json::Value;
 pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     let (mut error, json) = load_error(dir)?;
 
-    // The id is more informative than a path in the cache.
+    // The error names the file's path, which says little for a model in the cache. Parsing the JSON again gives the
+    // error without the path, so that it can name the hub id instead.
     if super::is_id(checkpoint, Path::new("."))
         && is_snapshot(dir)
         && let Err(without_path) = Config::from_json(&json)

@@ -3,9 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-/// The abbreviated commit. `None` for sources without their history: a repository around them is another project's.
+/// Returns the abbreviated commit, or `None` if the checkout has no `.git`. Git is not asked then, since it might find
+/// the repository of another project in a parent folder.
 pub fn commit(checkout: &Path) -> Option<String> {
-    checkout.join(".git").exists().then(|| rev_parse(checkout, &["--short", "HEAD"]))?
+    if !checkout.join(".git").exists() {
+        return None;
+    }
+    rev_parse(checkout, &["--short", "HEAD"])
 }
 
 /// The output of a successful `git rev-parse`.

@@ -60,7 +60,7 @@ fn instruction_lists(args: &Graph, program: &Program, mut graph: graph::Graph, m
         &mut sources,
         &progress::verbose(),
     )?;
-    let shapes = placement::local(&graph, &program.folder);
+    let shapes = placement::local_shapes(&graph, &program.folder);
     if let Some(placement) = &chosen {
         diagnostics.extend(placement.check(&graph, &shapes));
     }

@@ -13,7 +13,11 @@ use crate::hardware::gpus::{self, Gpu};
 use crate::hardware::{machine, profiles};
 use crate::{Error, Result};
 
-/// Contents of a cluster file. A profile overrides the specification of the `kind`, and the other fields override both.
+/// Contents of a cluster file.
+///
+/// The device's figures come from three layers, each of which overrides the one before: the built-in specification of
+/// `kind`, the measurements in `profile`, and the other fields. `devices` counts the devices of one node. The fields
+/// `inside_*` describe the links within a node, and `between_*` the network between nodes.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Description {
@@ -66,8 +70,8 @@ pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
     })
 }
 
-/// Returns the cluster that a `place` item names; `None` for the host, which differs between machines. The error is the name of
-/// an unknown device kind.
+/// Returns the cluster that a `place` item names. It is `None` if the item names the host's CPU, which has no fixed
+/// specification. The error is the name of an unknown device kind.
 pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
     if plan.device == DeviceSpec::HOST {
         return Ok(None);
@@ -76,8 +80,8 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
     Ok(Some(Cluster { nodes: plan.nodes, devices: plan.gpus, device }))
 }
 
-/// Describes this machine, whose ranks share its cores and memory or have a GPU each: from its profile, or else estimated from
-/// its size. A forecast's basis records which.
+/// Describes this machine as a cluster of `ranks` devices. CPU ranks share its cores and memory; CUDA ranks have a GPU
+/// each. The speeds come from the machine's cached profile, and are estimated if there is none.
 pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
     copies_of_local(1, ranks, device)
 }
@@ -104,9 +108,10 @@ pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result
     Ok(Cluster { nodes, ..single })
 }
 
-/// Reads the cached profile. `single` is the path of one machine's; for several `nodes`, a cluster's is preferred.
+/// Reads the cached profile, if there is one. `single` is the path of the profile that was measured on one machine. For
+/// several `nodes`, a profile that was measured across machines is preferred to it.
 fn cached_profile(single: Option<PathBuf>, nodes: usize) -> Result<Option<Machine>> {
-    let cluster = single.as_deref().filter(|_| nodes > 1).map(profiles::of_cluster);
+    let cluster = if nodes > 1 { single.as_deref().map(profiles::of_cluster) } else { None };
     let file = cluster.into_iter().chain(single).find(|path| path.is_file());
     file.map(|path| profiles::read(&path)).transpose()
 }
@@ -147,6 +152,8 @@ impl Description {
         };
         let devices = cluster.devices;
 
+        // `in_units(1e9)` makes a function that converts a value of the file to base units, such as GB to bytes. Where
+        // the file gives no value, that function keeps the `known` one.
         let in_units = |unit: f64| {
             move |name: &str, given: Option<f64>, known: f64| match given {
                 Some(number) if number > 0.0 && number.is_finite() => Ok(number * unit),
@@ -165,6 +172,7 @@ impl Description {
         device.inside.latency = micro("inside_latency_us", self.inside_latency_us, device.inside.latency)?;
         device.between.latency = micro("between_latency_us", self.between_latency_us, device.between.latency)?;
         device.host = giga("host_gb_s", self.host_gb_s, device.host)?;
+        // The file states the host memory of a node, whereas a `DeviceSpec` holds one device's share of it.
         let host_memory = device.host_memory as f64 * devices as f64;
         device.host_memory = giga("host_memory_gb", self.host_memory_gb, host_memory)? as u64 / devices as u64;
         device.disk = giga("disk_gb_s", self.disk_gb_s, device.disk)?;

@@ -33,8 +33,11 @@ pub fn instructions() -> Option<&'static str> {
     None
 }
 
-/// Returns the threads per rank: one per physical core. This process's CPU affinity is divided among its `ranks`, and the cores
-/// among all `on_node` ranks of this machine, since a launcher may or may not have pinned each process.
+/// Returns the number of compute threads per rank, so that each thread has a physical core.
+///
+/// A launcher may or may not have pinned this process to some of the CPUs, so the smaller of two shares counts: the
+/// CPUs that this process may use, divided among its `ranks`, and the machine's cores, divided among all `on_node`
+/// ranks.
 pub fn threads(ranks: usize, on_node: usize) -> usize {
     let allowed = std::thread::available_parallelism().map_or(1, usize::from);
     let per_rank = match read("/proc/cpuinfo").map(|text| cores(&text)) {
@@ -48,6 +51,7 @@ fn read(path: &str) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
+/// Counts the physical cores in the text of `/proc/cpuinfo`. Hyperthreads of a core share its package and core id.
 fn cores(cpuinfo: &str) -> usize {
     let mut cores = std::collections::BTreeSet::new();
     let mut package = "";

@@ -18,7 +18,8 @@ pub enum Blame {
 }
 
 impl Blame {
-    /// Writes `program`, `cluster` or `cluster SUSPECT` into the file `task` of a launcher's folder.
+    /// Writes the blame into the launcher's folder `dir`, in a file named after this process's index `task`. The file
+    /// has one line: `program`, `cluster`, or `cluster N` if task N is suspected.
     pub fn record(self, dir: &Path, task: usize) -> std::io::Result<()> {
         let line = match self {
             Blame::Program => "program\n".into(),

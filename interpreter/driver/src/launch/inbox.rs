@@ -64,7 +64,9 @@ impl Inbox {
     /// Waits for the next message; `None` after `timeout`.
     pub fn receive(&mut self, timeout: Duration) -> Option<Message> {
         let message = self.receive.recv_timeout(timeout).ok()?;
-        self.interrupts += usize::from(matches!(message, Message::Interrupt));
+        if matches!(message, Message::Interrupt) {
+            self.interrupts += 1;
+        }
         self.is_stopping |= matches!(message, Message::Stop | Message::Interrupt);
         Some(message)
     }

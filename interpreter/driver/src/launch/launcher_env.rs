@@ -1,4 +1,7 @@
 //! Environment variables of external launchers: torchrun, SLURM, MPI, Kubernetes, or a script that sets `RLHF_TASK`.
+//!
+//! A launcher starts `rlhf run` several times for one run. Each of those processes is a *task*, as in SLURM, and starts
+//! one or more ranks.
 
 use super::hosts;
 use crate::{Error, Result};
@@ -123,8 +126,10 @@ impl LauncherEnv {
         let machines = node_count_variables.into_iter().find_map(|name| variable(name)?.parse().ok());
 
         let job = job_id(launcher.job, &variable);
-        let common_id = job_id(launcher.job, &|part| variable(part).filter(|_| part != AGENT_RESTARTS));
-        let meet = rendezvous_address(&variable, on_node >= tasks, common_id.as_deref())?;
+        // All tasks must derive the same port from the id, so this one omits the count that can differ between machines.
+        let common_id = job_id(launcher.job, &|part| if part == AGENT_RESTARTS { None } else { variable(part) });
+        let is_one_machine = on_node >= tasks;
+        let meet = rendezvous_address(&variable, is_one_machine, common_id.as_deref())?;
         Ok(Some(LauncherEnv {
             task,
             tasks,
@@ -175,7 +180,8 @@ fn rendezvous_address(variable: Variable, one_machine: bool, job: Option<&str>) 
         None => nodes().and_then(|nodes| hosts::first(&nodes)),
     };
     let host = host.ok_or("no rendezvous address is set for the ranks")?;
-    Ok(if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');
+    Ok(if is_bare_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
 /// Hashes a job id to a port (FNV-1a), so that a job's processes agree and other jobs most likely differ.

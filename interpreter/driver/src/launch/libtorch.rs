@@ -1,6 +1,9 @@
 //! Finds a libtorch that suits a job, so that nobody has to set a library path.
 //!
 //! The order is `LIBTORCH`, an installed torch, rlhf's cache, and a download into that cache.
+//!
+//! A *build* is a variant of one libtorch version, such as `cu130` for CUDA 13.0. The errors of the `check_*` methods
+//! continue a sentence that begins with the folder's path: "… has no lib/libtorch_cpu.so".
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -156,11 +159,17 @@ impl Libtorch {
         let installed = script::pythons().into_iter().filter_map(|python| torch_of(&python));
         let cache = disk::cache("libtorch").map(|cache| cache.join(format!("{LIBTORCH}.0")));
         let mut builds = Vec::from_iter(cache.iter().flat_map(|cache| entries(cache)));
+        // The best build for the target is tried first, since `false` sorts before `true`.
         builds.sort_by_cached_key(|build| !target.best_build().is_ok_and(|best| build.ends_with(best)));
         let cached = builds.iter().map(|build| build.join("torch"));
 
         let mut seen = BTreeSet::new();
-        for folder in installed.chain(cached).filter(|folder| folder.is_dir() && seen.insert(folder.clone())) {
+        for folder in installed.chain(cached).filter(|folder| folder.is_dir()) {
+            let is_new = seen.insert(folder.clone());
+            if !is_new {
+                continue;
+            }
+
             let torch = Libtorch::at(folder);
             match torch.check_candidate(target) {
                 Ok(()) => return Ok(Some(torch)),
@@ -170,7 +179,8 @@ impl Libtorch {
         Ok(None)
     }
 
-    /// Checks the user's `LIBTORCH`, which is never replaced. It may be a pre-release that rlhf was built against.
+    /// Returns the libtorch that the variable `LIBTORCH` names, if it is set. One that does not suit the target is an
+    /// error: the search does not go on. A pre-release is accepted here, since rlhf may have been built against it.
     pub(crate) fn named(target: &Target) -> Result<Option<Libtorch>> {
         let Some(torch) = disk::path_from_env("LIBTORCH").map(Libtorch::at) else { return Ok(None) };
         let checked = torch.check_build(target).and_then(|()| match target {
@@ -186,6 +196,7 @@ impl Libtorch {
         Err(Error::failed(format!("LIBTORCH={} {reason}", torch.folder.display()), help))
     }
 
+    /// Checks a libtorch that was found or downloaded: it must be a release that suits the target, and load for GPUs.
     fn check_candidate(&self, target: &Target) -> Result<(), String> {
         self.check_build(target)?;
 

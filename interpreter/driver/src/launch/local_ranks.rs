@@ -96,6 +96,16 @@ impl LocalRanks {
         self.first..self.first + self.count
     }
 
+    /// Whether this process starts rank 0, which reports the progress of the whole run.
+    pub fn has_rank_zero(&self) -> bool {
+        self.first == 0
+    }
+
+    /// Whether each rank connects to other ranks. A single rank does not, nor does that of `--only-rank`.
+    pub fn has_peers(&self) -> bool {
+        !self.meet.is_empty()
+    }
+
     /// Returns the index of the process that starts a rank.
     pub fn task_of(&self, rank: usize) -> usize {
         rank / self.count
@@ -103,7 +113,7 @@ impl LocalRanks {
 
     /// Returns ` on HOST` for a message about these ranks, if the run has other machines.
     pub fn on_host(&self) -> String {
-        let has_other_machines = self.on_node < self.ranks && !self.meet.is_empty();
+        let has_other_machines = self.on_node < self.ranks && self.has_peers();
         if has_other_machines { format!(" on {}", rlhf_base::host_name()) } else { String::new() }
     }
 
@@ -116,7 +126,8 @@ impl LocalRanks {
 /// Finds a free loopback port for the rendezvous. It is below the ephemeral range, where an outgoing connection might take it
 /// before the ranks do.
 fn free_loopback_address() -> Result<String> {
-    // Concurrent runs of one process must differ too: the port stays free until rank 0 binds it.
+    // The port stays free until rank 0 binds it, so two runs that start together could pick the same one. Each run
+    // therefore begins its search elsewhere: at its process id, plus an offset that grows with each run of the process.
     static RUNS: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_add(RUNS.fetch_add(997, Ordering::Relaxed));
     let ports = (0..20_000).map(|i| 10_000 + (first.wrapping_add(i) % 20_000) as u16);

@@ -50,13 +50,13 @@ pub struct RankProcess {
 }
 
 impl Launcher {
-    /// Spawns `rlhf-rank WORDS` in its own process group, so that Ctrl-C reaches this process alone. Its events go to `inbox`,
+    /// Spawns `rlhf-rank ARGUMENTS` in its own process group, so that Ctrl-C reaches this process alone. Its events go to `inbox`,
     /// followed by [`Message::Exited`]. Its standard error, and lines of standard output that are no events, are appended to
     /// `log`.
     pub fn start(
         &self,
         rank_args: Option<&RankArgs>,
-        words: &[&OsStr],
+        arguments: &[&OsStr],
         log: &Path,
         threads: usize,
         inbox: &Inbox,
@@ -66,7 +66,7 @@ impl Launcher {
         let user_library_path = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
 
         let mut child = Command::new(&self.rank)
-            .args(words)
+            .args(arguments)
             .args(rank_args.into_iter().flat_map(RankArgs::words))
             .env(LIBRARY_PATH, library_path(&self.libraries))
             .env(USERS_LIBRARY_PATH, user_library_path)
@@ -145,7 +145,7 @@ fn lock(is_reaped: &Mutex<bool>) -> MutexGuard<'_, bool> {
     is_reaped.lock().unwrap_or_else(|e| e.into_inner())
 }
 
-/// Forwards the rank's events until it exits.
+/// Forwards the rank's events until it exits. Then kills its remaining children, reaps it, and sends its exit status.
 fn watch(rank: usize, mut child: Child, is_reaped: &Mutex<bool>, log: &Path, sender: &Sender<Message>) {
     let output = child.stdout.take();
     let exit = std::thread::scope(|scope| {
@@ -154,7 +154,8 @@ fn watch(rank: usize, mut child: Child, is_reaped: &Mutex<bool>, log: &Path, sen
         }
 
         let pid = Pid::from_child(&child);
-        // Until it is reaped, the process keeps its pid, which is also its group id.
+        // Wait for the exit without reaping the process. Its pid is also the id of its process group, and must not be
+        // reused before that group is killed below.
         let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
         process_groups::ended(pid);
 

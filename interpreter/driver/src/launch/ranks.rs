@@ -142,12 +142,12 @@ impl Ranks {
 
     /// Whether the run is over: a rank has failed, or rank 0 has reported that it is done.
     pub fn over(&self) -> bool {
-        self.cause().is_some() || (self.local.first == 0 && self.done())
+        self.cause().is_some() || (self.local.has_rank_zero() && self.done())
     }
 
     /// Whether the run ended without an error, as far as this process knows. Rank 0 reports completion for all.
     pub fn succeeded(&self) -> bool {
-        self.cause().is_none() && (self.local.first != 0 || self.done())
+        self.cause().is_none() && (!self.local.has_rank_zero() || self.done())
     }
 
     /// Whether the first of these ranks has finished without an error.
@@ -189,7 +189,8 @@ impl Ranks {
     pub fn blame(&self) -> Blame {
         self.reported_blame.unwrap_or_else(|| match self.cause() {
             Some((_, Cause::Ended(RankExit::Signal(_)))) => Blame::OwnRank,
-            // The error of another rank arrives with its own code.
+            // If a peer's own error broke the connection, the diagnostic has that error's code, and the program is to
+            // blame. Otherwise nothing is known here but the loss of contact.
             Some((_, Cause::Lost(_, error)))
                 if error.as_ref().is_none_or(|diagnostic| diagnostic.code == Code::RankLost) =>
             {
@@ -200,7 +201,7 @@ impl Ranks {
     }
 
     /// Returns a rank's last known position: the name of its current call, if any, and a description.
-    pub fn place(&self, rank: usize) -> (Option<&str>, String) {
+    pub fn last_position(&self, rank: usize) -> (Option<&str>, String) {
         let state = &self.ranks[rank - self.local.first].state;
         match (&state.call, state.iteration) {
             (Some((call, n)), _) => (Some(call), format!("during `{call}` of iteration {n}")),
@@ -271,8 +272,13 @@ impl RankState {
             return Some(RankFailure { class: FailureClass::Consequence, sequence: *sequence, cause });
         }
 
-        let (sequence, exit) = self.exit.filter(|_| !self.killed)?;
+        if self.killed {
+            return None;
+        }
+
+        let (sequence, exit) = self.exit?;
         let class = match exit {
+            // Only rank 0 must report that it is done. For any other rank, a clean exit is enough.
             RankExit::Code(0) if self.done || number != 0 => return None,
             RankExit::Code(_) => FailureClass::Silent,
             RankExit::Signal(_) => FailureClass::Primary,

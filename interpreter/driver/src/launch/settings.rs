@@ -24,16 +24,31 @@ const SETTINGS: [(&str, &str, &[&str]); 7] = [
     ("NVIDIA_TF32_OVERRIDE", "0", &[]),
 ];
 
-pub fn of_rank(rank_args: Option<&RankArgs>) -> impl Iterator<Item = (&'static str, OsString)> {
-    let is_unset = |name: &&str| std::env::var_os(name).is_none();
-    let fixed = SETTINGS.into_iter().filter(move |(_, _, aliases)| aliases.iter().all(is_unset));
-    let kernels = disk::cache("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
+/// Returns the variables to add to a rank's environment: the defaults that the user has not set.
+pub fn of_rank(rank_args: Option<&RankArgs>) -> Vec<(&'static str, OsString)> {
+    let mut defaults: Vec<(&'static str, OsString)> = vec![];
+    for (name, value, aliases) in SETTINGS {
+        if aliases.iter().copied().all(is_unset) {
+            defaults.push((name, value.into()));
+        }
+    }
+    if let Some(folder) = disk::cache("kernels") {
+        defaults.push(("RLHF_KERNELS", folder.into()));
+    }
 
     // With a rendezvous on loopback, NCCL's sockets stay on loopback too.
-    let is_local =
-        |rank_args: &&RankArgs| ["127.", "localhost:", "[::1]"].iter().any(|host| rank_args.meet.starts_with(host));
-    let network = rank_args.filter(is_local).map(|_| ("NCCL_SOCKET_IFNAME", "lo".into()));
+    if rank_args.is_some_and(|rank_args| is_loopback(&rank_args.meet)) {
+        defaults.push(("NCCL_SOCKET_IFNAME", "lo".into()));
+    }
 
-    let defaults = fixed.map(|(name, value, _)| (name, value.into())).chain(kernels).chain(network);
-    defaults.filter(move |(name, _)| is_unset(name))
+    defaults.retain(|(name, _)| is_unset(name));
+    defaults
+}
+
+fn is_unset(variable: &str) -> bool {
+    std::env::var_os(variable).is_none()
+}
+
+fn is_loopback(address: &str) -> bool {
+    ["127.", "localhost:", "[::1]"].iter().any(|host| address.starts_with(host))
 }

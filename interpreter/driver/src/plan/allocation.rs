@@ -104,7 +104,7 @@ impl Allocation {
     }
 
     /// Restores the `--on` of a run that resumes with `ranks` ranks, unless the allocation has changed.
-    pub fn remember(&mut self, stored: &Job, ranks: usize) {
+    pub fn restore_cluster(&mut self, stored: &Job, ranks: usize) {
         if self.on.is_none() && self.matches_stored(stored, ranks) {
             self.on = NamedCluster::of_job(stored).filter(|on| on.cluster.nodes == self.nodes);
         }
@@ -113,7 +113,8 @@ impl Allocation {
     /// Whether a stored run had these nodes, this kind of device, and `ranks` ranks.
     pub fn matches_stored(&self, stored: &Job, ranks: usize) -> bool {
         let placement = &stored.placement;
-        (stored.device, placement.ranks, placement.machine) == (self.device, ranks, ranks / self.nodes_of(ranks))
+        let ranks_per_node = ranks / self.nodes_of(ranks);
+        stored.device == self.device && placement.ranks == ranks && placement.machine == ranks_per_node
     }
 
     /// The number of ranks where neither a flag nor a plan sets it: one per device, or else one per process.
@@ -121,7 +122,9 @@ impl Allocation {
         self.devices.map_or(self.tasks, |devices| self.nodes * devices)
     }
 
-    /// [`Allocation::ranks`] for a resumed run. One process per node says nothing about the devices, so they are as before.
+    /// The default number of ranks of a resumed run. A job with one process per node and no stated devices does not
+    /// tell how many ranks it has room for. If its nodes match the stored run's, it keeps that run's ranks; otherwise
+    /// [`Allocation::ranks`] applies.
     pub fn resumed_ranks(&self, stored: &Job) -> usize {
         let ranks = stored.placement.ranks;
         let is_unchanged = self.devices.is_none() && self.tasks == self.nodes && self.matches_stored(stored, ranks);
@@ -148,7 +151,8 @@ impl Allocation {
         ))
     }
 
-    /// Records in a placement how many of its ranks share a node. One machine can rehearse a plan for several, so it keeps the plan's.
+    /// Sets the placement's number of ranks per node from the job's nodes. A job on one node leaves that number alone,
+    /// so that one machine can try out a plan that was made for several.
     pub fn assign_nodes(&self, placement: &mut Placement) {
         if self.nodes > 1 {
             placement.machine = placement.ranks / self.nodes_of(placement.ranks);

@@ -1,4 +1,7 @@
 //! Default dtype of models whose declaration has no `dtype:`.
+//!
+//! The default is bf16 on GPUs that support it, and f32 elsewhere. A generated plan file records in a comment which
+//! dtype it was made for, and can thereby override the device's default.
 
 use std::path::Path;
 
@@ -13,7 +16,8 @@ use crate::hardware::gpus;
 /// Prefix of the line in a plan file that records its dtype. Plans of format 1 have none, and are f32.
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
 
-/// Value of that line for bf16 on CPUs. Plain `bf16` is a GPU's default, and means f32 on a CPU.
+/// Recorded value of a plan that chose bf16 for devices whose default is f32. A plain `bf16` only says that the plan
+/// followed its GPUs' default, so the same plan runs in f32 on CPUs.
 const BF16_ON_CPUS: &str = "bf16, on CPUs too";
 
 /// Returns the default dtype on this machine's device. It is the same on all CPUs, since results depend on it.
@@ -24,15 +28,19 @@ pub fn on(device: DeviceType) -> Dtype {
     }
 }
 
-/// Returns the default dtype that a generated plan file keeps on every device: f32, or bf16 if that was chosen for CPUs.
-/// `None` for a hand-written plan, or none.
+/// Returns the default dtype that a plan file imposes on every device. `None` leaves the choice to the device: there is
+/// no plan, it was written by hand, or it records a plain `bf16`.
 pub fn of_plan(path: Option<&Path>) -> Option<Dtype> {
     let path = path?;
     let text = untrusted::read(path).ok()?;
     let is_f32 = match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
         Some(recorded) if recorded.trim() == BF16_ON_CPUS => return Some(Dtype::Bf16),
         Some(recorded) => recorded.trim() == Dtype::F32.name(),
-        None => text.contains(fingerprint::LINE) || path.ends_with(PLAN) && path.with_file_name(JOB).is_file(),
+        // A generated plan without the line has format 1. `rlhf plan` leaves a fingerprint; a run saves its plan beside its job.
+        None => {
+            let is_saved_by_run = || path.ends_with(PLAN) && path.with_file_name(JOB).is_file();
+            text.contains(fingerprint::LINE) || is_saved_by_run()
+        }
     };
     is_f32.then_some(Dtype::F32)
 }

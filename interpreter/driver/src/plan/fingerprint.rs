@@ -63,7 +63,8 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
             (checkpoint, workload.dtype(id), &graph.model(id).lora)
         });
         let text = format!("{:?} {model:?}", workload.of(id)?);
-        // Omitting the defaults keeps the digests of plans from before these options existed.
+        // The digest is of the `Debug` text. Two fields were added to that text later; they are removed where they have
+        // their default values, so that older plans still match.
         let digest = sha256(&text.replace(", base: Full", "").replace(", tokens: []", ""));
         Some((graph.dag.node(id).name.clone(), digest[..8].into()))
     };

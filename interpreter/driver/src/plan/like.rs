@@ -54,10 +54,10 @@ pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
     Ok(KnownLengths { response: Some(response), ..KnownLengths::default() })
 }
 
-/// Tokens per response in the last iterations. With `rounds:` an iteration may have sampled several batches, which counts as
-/// longer responses.
+/// Estimates the mean tokens per response: the tokens of the last iterations, divided by the responses that the program
+/// declares for them. With `rounds:` an iteration may have sampled several batches, which makes the estimate too high.
 fn mean_response(graph: &Graph, steps: &[Report]) -> Option<f64> {
-    let responses = |id| {
+    let responses_of_call = |id| {
         let (NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. }) = &graph.dag.node(id).kind else {
             return None;
         };
@@ -65,7 +65,7 @@ fn mean_response(graph: &Graph, steps: &[Report]) -> Option<f64> {
         let axes = rollout.axes().into_iter();
         axes.map(|axis| graph.most(axis).map(|n| n as f64)).product::<Option<f64>>()
     };
-    let responses: f64 = graph.order(Scope::Step).into_iter().filter_map(responses).sum();
+    let responses: f64 = graph.order(Scope::Step).into_iter().filter_map(responses_of_call).sum();
 
     let recent = &steps[steps.len().saturating_sub(AVERAGED_ITERATIONS)..];
     let tokens: f64 = recent.iter().map(|report| report.sampled_tokens as f64 + report.answer_tokens as f64).sum();

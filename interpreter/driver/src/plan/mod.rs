@@ -129,7 +129,7 @@ fn search_or_estimate(
     let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
     let cluster = target_cluster(options, &graph, ranks)?;
 
-    // The fingerprint is of the program alone, so it comes before the default dtype.
+    // The fingerprint must describe the program as written, so it is taken before the default dtype enters the graph.
     let fingerprint = fingerprint::line(&graph);
     let device_dtype = cluster.device.default_dtype();
     let plan_dtype = || dtypes::of_plan(requested.plan.as_deref());
@@ -149,7 +149,7 @@ fn search_or_estimate(
     let (shapes, configs) = workload::models(&graph, &program.folder, observer)?;
     let data = DataProfile::with_options(&graph, &program.folder, options)?;
     let calls = workload::calls(&graph, &shapes, &data, &cluster);
-    diagnostics.extend(workload::too_long(&calls));
+    diagnostics.extend(workload::check_context_length(&calls));
 
     let is_given = given.is_some();
     let (placement, forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
@@ -162,6 +162,7 @@ fn search_or_estimate(
         diagnostics.extend(fail_on_errors(advice::check(&calls, &placement, &forecast))?);
         (placement, forecast, vec![], None)
     } else {
+        // The program's own plan is a starting point of the search, if it has the cluster's size.
         let program_place = program_place.filter(|place| place.cluster.devices() == cluster.ranks());
         let starting_points = Vec::from_iter(program_place.and_then(|place| Placement::of(&graph, &place).ok()));
         let budget = SearchBudget { seed: options.seed, ..SearchBudget::default() };
@@ -174,6 +175,8 @@ fn search_or_estimate(
         (result.placement, result.best, result.runners_up, gap)
     };
 
+    // The advice needs the time of the program with another `stale:`: on the given placement, or else after a new
+    // search.
     diagnostics.extend(partial_rollouts::advice(&graph, sources, forecast.seconds, |changed| {
         let calls = workload::calls(changed, &shapes, &data, &cluster);
         if is_given {
@@ -184,17 +187,7 @@ fn search_or_estimate(
     }));
 
     let counts = counts::of(&calls, &placement, &configs);
-    let text = format!(
-        "// Written by `rlhf plan` for {}: {}.\n{}// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
-        forecast.cluster,
-        headline(&forecast),
-        forecast.network_gbps.map_or(String::new(), |gbps| format!(
-            "// Network: {gbps:.0} Gb/s per machine; estimate changes with the same `--on`.\n"
-        )),
-        fingerprint,
-        dtypes::plan_line(dtype, device_dtype),
-        forecast.place
-    );
+    let text = plan_file_text(&forecast, &fingerprint, dtype, device_dtype);
     Ok(Plan {
         text,
         diagnostics: std::mem::take(diagnostics),
@@ -207,6 +200,21 @@ fn search_or_estimate(
     })
 }
 
+/// Formats a plan file: comments that say what it was made for, then the `place` item.
+fn plan_file_text(forecast: &Forecast, fingerprint: &str, dtype: Dtype, device_dtype: Dtype) -> String {
+    format!(
+        "// Written by `rlhf plan` for {}: {}.\n{}// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
+        forecast.cluster,
+        headline(forecast),
+        forecast.network_gbps.map_or(String::new(), |gbps| format!(
+            "// Network: {gbps:.0} Gb/s per machine; estimate changes with the same `--on`.\n"
+        )),
+        fingerprint,
+        dtypes::plan_line(dtype, device_dtype),
+        forecast.place
+    )
+}
+
 /// Passes warnings through, and fails if there is an error among them.
 fn fail_on_errors(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
     if has_errors(&diagnostics) {
@@ -217,7 +225,7 @@ fn fail_on_errors(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
 
 /// Returns the cluster of [`PlanOptions::on`], else the one that the plan names, else this machine.
 fn target_cluster(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) -> Result<Cluster> {
-    let place = graph.place.as_ref().filter(|_| options.placement.ranks.is_none());
+    let place = if options.placement.ranks.is_none() { graph.place.as_ref() } else { None };
     let cluster = match (&options.on, place) {
         (Some(on), _) => cluster::read(on, ranks.unwrap_or(1))?,
         (None, Some(place)) => match cluster::named(&place.cluster) {

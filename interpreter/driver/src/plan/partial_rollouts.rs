@@ -1,26 +1,34 @@
-//! P221: the forecast with and without partial rollouts. `stale:` changes results, so the planner only advises.
+//! The hint P221, which says whether partial rollouts would make a program faster.
+//!
+//! With partial rollouts (`stale: 1..4`), a response is sampled over several iterations, so that no iteration waits for
+//! the longest one. The part of the sampling that one iteration does is a *slice*. `stale:` changes a run's results, so
+//! the planner never sets it, and only advises.
 
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number::duration;
 use rlhf_lang::graph::{Graph, NodeKind, Scope, Stale};
 use rlhf_lang::source::Sources;
 
-/// Number of slices (iterations over which a response is sampled) to try for a program without partial rollouts.
+/// Number of slices to try for a program without partial rollouts.
 const SLICES: usize = 4;
-/// Speed-ups above which slices are advised, and below which they are advised against.
+/// Speed-up above which a program is advised to adopt partial rollouts.
 const ADVISE_ABOVE: f64 = 1.25;
+/// Speed-up below which a program is advised to drop them.
 const DISCOURAGE_BELOW: f64 = 1.1;
 /// The shortest response limit for which slices are tried.
 const MIN_TOKENS: usize = 256;
 
-/// Compares an iteration of `seconds` with that of the program in which the longest rollout gains or loses its slices.
-/// `forecast` gives the seconds of a program, if it fits.
+/// Returns a hint if partial rollouts should be switched on or off.
+///
+/// It switches them in a copy of the program, and compares the copy's time per iteration with `seconds`, that of the
+/// program as it is. `forecast` returns the time of such a copy, or `None` if it finds no plan for it.
 pub fn advice(
     graph: &Graph,
     sources: &Sources,
     seconds: f64,
     forecast: impl Fn(&Graph) -> Option<f64>,
 ) -> Option<Diagnostic> {
+    // Of the calls that sample from a model whose weights change, take the one with the longest responses.
     let limits = graph.order(Scope::Step).into_iter().filter_map(|id| match graph.dag.node(id).kind {
         NodeKind::Generate { model, rollout, .. } if graph.changes(model) => {
             Some((graph.most(graph.rollout(rollout).tokens)?, id))
@@ -35,6 +43,7 @@ pub fn advice(
     let current = duration(seconds);
     let mut changed = graph.clone();
 
+    // The call has partial rollouts: try it without them.
     if staleness.slices() > 1 {
         changed.dag.set_stale(call, Stale::Plain(staleness.lag()));
         let unsliced = duration(forecast(&changed).filter(|unsliced| *unsliced < DISCOURAGE_BELOW * seconds)?);
@@ -47,6 +56,7 @@ pub fn advice(
         ));
     }
 
+    // The call has none: try it with them.
     let oldest = newest + SLICES - 1;
     changed.dag.set_stale(call, Stale::Range(newest, oldest));
     if limit < MIN_TOKENS || !rlhf_lang::lint::prompts_are_known_early(&changed, sources) {

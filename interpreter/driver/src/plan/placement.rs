@@ -50,7 +50,7 @@ impl PlacementOptions {
 
     /// Returns the plan's file, if there is one.
     pub fn file(&self) -> Option<&Path> {
-        self.plan.as_deref().filter(|_| !self.is_auto())
+        if self.is_auto() { None } else { self.plan.as_deref() }
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
@@ -64,7 +64,8 @@ impl PlacementOptions {
     }
 }
 
-/// A placement, or `None` if there is an error, with the diagnostics of its plan that need no model shapes.
+/// A placement and the diagnostics about it. The placement is `None` if one of them is an error. The checks that need
+/// the models' shapes have not run yet.
 pub type PlacementChoice = (Option<Placement>, Vec<Diagnostic>);
 
 /// Chooses a run's placement: by a search for `--plan auto`, else as [`given`] does.
@@ -88,7 +89,7 @@ pub fn choose(
         Err(error) => return Err(error),
     };
     let data = DataProfile::for_run(graph, &program.folder, allocation, KnownLengths::default());
-    Ok((Some(workload::best(&workload::calls(graph, &shapes, &data, &cluster))), vec![]))
+    Ok((Some(workload::best_placement(&workload::calls(graph, &shapes, &data, &cluster))), vec![]))
 }
 
 /// Returns the placement that the options or the program give, and stores its `place` item in the graph, so that later
@@ -156,7 +157,10 @@ pub fn given(
     };
 
     diagnostics.extend(placement.check(graph, &[]));
-    Ok((Some(placement).filter(|_| !has_errors(&diagnostics)), diagnostics))
+    if has_errors(&diagnostics) {
+        return Ok((None, diagnostics));
+    }
+    Ok((Some(placement), diagnostics))
 }
 
 /// Refuses a `--ranks` that differs from the plan's world size.
@@ -170,9 +174,11 @@ fn check_ranks(ranks: Option<usize>, planned: usize, subject: &str) -> Result<()
     }
 }
 
-/// Checks a program's own plan on the cluster `on`, or else on the one that the plan names. Model shapes are used if all are on
-/// this machine, and a feature that does not run yet is a warning. A program without a plan is checked with the best plan for
-/// `on`.
+/// Checks a program's placement for `rlhf check`.
+///
+/// If the program has a `place` item, that plan is checked on the cluster `on`, or else on the cluster that it names.
+/// Its memory and speed are estimated only if the configurations of all models are on this machine. Without a `place`
+/// item, this checks whether any plan fits on `on`.
 pub fn check(
     graph: &Graph,
     folder: &Path,
@@ -189,7 +195,7 @@ pub fn check(
 
             let mut diagnostics = match Placement::of(graph, place) {
                 Ok(placement) => {
-                    let shapes = local(graph, folder);
+                    let shapes = local_shapes(graph, folder);
                     let mut diagnostics = placement.check(graph, &shapes);
                     if shapes.is_empty() {
                         diagnostics.extend(on.map(|on| unknown_shapes(graph, on)));
@@ -224,14 +230,14 @@ pub fn check(
 
 /// Reports problems that no plan can fix: the models do not fit, or the rewards are slow.
 fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) -> Vec<Diagnostic> {
-    let shapes = local(graph, folder);
+    let shapes = local_shapes(graph, folder);
     if shapes.is_empty() {
         return vec![unknown_shapes(graph, on)];
     }
 
     let data = DataProfile::of(graph, folder, None, scripts);
     let calls = workload::calls(graph, &shapes, &data, on);
-    let mut diagnostics = workload::too_long(&calls);
+    let mut diagnostics = workload::check_context_length(&calls);
     match advice::quick_search(&calls) {
         Ok(best) => diagnostics.extend(advice::unavoidable(&calls, &best)),
         Err(closest) => diagnostics.push(advice::too_small(&calls, &closest)),
@@ -259,7 +265,7 @@ fn check_cost(
 ) -> Vec<Diagnostic> {
     let data = DataProfile::of(graph, folder, None, scripts);
     let calls = workload::calls(graph, shapes, &data, cluster);
-    let mut diagnostics = workload::too_long(&calls);
+    let mut diagnostics = workload::check_context_length(&calls);
     let forecast = Forecast::new(&calls, placement);
     diagnostics.extend(advice::check(&calls, placement, &forecast));
     diagnostics
@@ -272,10 +278,10 @@ pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
 }
 
 /// Returns the shapes of all models from local checkpoints; empty if one is missing.
-pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
+pub fn local_shapes(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
     let shapes = workload::per_model(graph, |_, model, checkpoint, _| {
         let directory = hub::local_config(checkpoint, folder).ok_or(())?;
-        workload::declared(&directory, graph, model, folder).map_err(drop)
+        workload::declared_shape(&directory, graph, model, folder).map_err(drop)
     });
     shapes.unwrap_or_default()
 }
@@ -283,5 +289,5 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
 /// Reads the shapes of all models from their checkpoint directories.
 pub fn shapes(graph: &Graph, checkpoints: &[PathBuf], folder: &Path) -> Result<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
-    models.map(|(model, dir)| workload::declared(dir, graph, model, folder)).collect()
+    models.map(|(model, dir)| workload::declared_shape(dir, graph, model, folder)).collect()
 }

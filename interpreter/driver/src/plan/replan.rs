@@ -53,7 +53,7 @@ pub fn choose(
         None => workload::models(graph, folder, observer)?.0,
     };
 
-    // Missing lengths must not keep a run from resuming, so they are only named.
+    // A run whose lengths are unreadable still resumes. The returned sentence says which lengths were assumed.
     let recorded = like::read(&earlier.dir, observer).unwrap_or_default();
     let lengths = match recorded.response {
         Some(tokens) => format!("the run's responses of {tokens:.0} tokens on average"),
@@ -66,7 +66,10 @@ pub fn choose(
     let is_valid = job.placement.is_for(graph) && !has_errors(&job.placement.check(graph, &shapes));
     if !allocation.matches_stored(job, ranks) || !is_valid {
         let size = format!("{} on {}", count(ranks, "rank"), count(cluster.nodes, "node"));
-        return Ok((workload::best(&calls), format!("the run takes a new plan for {size}, and for {lengths}")));
+        return Ok((
+            workload::best_placement(&calls),
+            format!("the run takes a new plan for {size}, and for {lengths}"),
+        ));
     }
 
     Ok(match compare(&calls, &job.placement) {
@@ -113,6 +116,7 @@ pub fn advice(run: &RunDir) -> Option<String> {
     ))
 }
 
+/// Searches for a plan, starting from the run's `stored` one, and decides whether the result is worth a change.
 fn compare(calls: &Calls, stored: &Placement) -> Verdict {
     let Ok(result) = search(calls, std::slice::from_ref(stored), &SearchBudget::default()) else {
         return Verdict::NoneFits;

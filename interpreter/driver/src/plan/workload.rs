@@ -29,7 +29,10 @@ const DEFAULT_PROMPT_TOKENS: f64 = 128.0;
 /// Tokens of an image if neither the data nor `image_tokens:` gives them.
 const IMAGE_TOKENS: usize = 1024;
 
-/// Computes a value for each model from the earlier models' values and its checkpoint. A frozen model gets its origin's.
+/// Computes one value for each model, in the graph's order.
+///
+/// `compute` receives the values so far, the model, its checkpoint's name and the span of that name. It is not called
+/// for a `frozen(…)` copy, which gets the value of the model that it copies.
 pub fn per_model<T: Clone, E>(
     graph: &Graph,
     compute: impl Fn(&[T], &Model, &str, Span) -> Result<T, E>,
@@ -53,7 +56,7 @@ pub fn models(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<(
         let resolved = resolve(checkpoint);
         if resolved.is_ok() || !checkpoint.starts_with("runs/") {
             let dir = resolved?;
-            return Ok((declared(&dir, graph, model, folder)?, read(&dir, span)?.1));
+            return Ok((declared_shape(&dir, graph, model, folder)?, read(&dir, span)?.1));
         }
 
         // The checkpoint of a future run, such as PPO's reward model, is planned with another model's size.
@@ -100,7 +103,8 @@ impl DataProfile {
         }
     }
 
-    /// Measures for the search of a run, which may have `recorded` lengths.
+    /// Builds the profile for `rlhf run --plan auto`. The lengths that a resumed run has `recorded` take precedence
+    /// over the data's.
     pub(super) fn for_run(
         graph: &Graph,
         folder: &Path,
@@ -153,14 +157,14 @@ impl DataProfile {
 }
 
 /// Searches for the fastest placement on a cluster.
-pub fn best(calls: &Calls) -> Placement {
+pub fn best_placement(calls: &Calls) -> Placement {
     // If nothing fits, the run's memory check reports that for the fallback placement.
     let fallback = |_| Placement::widest(calls.costs.workload.graph, calls.costs.cluster.ranks());
     search(calls, &[], &SearchBudget::default()).map_or_else(fallback, |found| found.placement)
 }
 
 /// Reports M119 if the given or mean lengths exceed a model's context.
-pub fn too_long(calls: &Calls) -> Vec<Diagnostic> {
+pub fn check_context_length(calls: &Calls) -> Vec<Diagnostic> {
     let Workload { graph, shapes, .. } = calls.costs.workload;
     let warnings = calls.all().iter().filter_map(|call| {
         let (Work::Generate(batch), Some(model)) = (call.work, call.model) else {
@@ -199,9 +203,11 @@ pub fn calls<'g>(graph: &'g Graph, shapes: &'g [ModelShape], data: &'g DataProfi
 }
 
 /// Returns a model's shape with the program's options applied. `dir` has its `config.json`.
-pub fn declared(dir: &Path, graph: &Graph, model: &Model, folder: &Path) -> Result<ModelShape> {
+pub fn declared_shape(dir: &Path, graph: &Graph, model: &Model, folder: &Path) -> Result<ModelShape> {
     let (shape, config) = read(dir, model.span)?;
     let mut shape = shape.declared(model);
+    // The cost of a vision tower depends on the prompts' images. If the data does not tell, assume one image per
+    // prompt.
     shape.passes.tower = config.tower.ok().and_then(|tower| {
         let assumed = model.image_tokens.or(graph.declares_images().then_some(IMAGE_TOKENS));
         let images = rlhf_check::prompt_images(graph, folder).or_else(|| PromptImages::of(&[assumed? as u64], 1))?;
@@ -227,8 +233,10 @@ fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     Ok((ModelShape::of(&config).map_err(invalid)?, config))
 }
 
-/// The rewards' times in the search of a run with `tasks` processes. Each process searches by itself and must find the same plan,
-/// so only a single one may use its own timings.
+/// Returns the rewards' times for the plan search of a run with `tasks` processes.
+///
+/// Each process searches by itself, and all must find the same plan. Measured times would differ between them, so
+/// `timed` is called only if there is one process; several use default times.
 pub(super) fn reward_times_for_search(
     graph: &Graph,
     tasks: usize,

@@ -63,7 +63,8 @@ impl Repository {
         Ok(line)
     }
 
-    /// Runs the script. Returns the URL, and the files of an earlier model that the commit has removed.
+    /// Runs `upload.py`. `upload` is the folder and the label of a model, or empty to only open the repository. Returns
+    /// the URL, and the files of an earlier model that the commit has removed.
     fn call(&self, upload: &[&OsStr]) -> Result<(String, Vec<String>), String> {
         let output = UPLOAD
             .pass_to(&mut Command::new(&self.python))
@@ -130,6 +131,7 @@ impl Uploads {
         Uploads { saves, thread, messages }
     }
 
+    /// Queues the upload of a model that the run has just saved.
     pub fn saved(&self, model: &SavedModel) {
         // The thread lives as long as this value.
         let _ = self.saves.send(Snapshot::of(model));

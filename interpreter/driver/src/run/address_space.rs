@@ -21,7 +21,8 @@ pub fn per_rank() -> Option<u64> {
 
 /// Returns the out-of-memory error P201 if a rank's host tensors and responses exceed its address space.
 pub fn refusal(tensor_bytes: u64, host: &HostNeeds, threads: usize) -> Option<Diagnostic> {
-    // Threads do without an arena if there is no room for it, so a small batch runs under a tight limit.
+    // A thread works without an allocator arena if there is no room for one. So the threads count for no more than the
+    // responses do, and a small batch is not refused under a tight limit.
     let thread_bytes = ((threads as u64 + OTHER_THREADS) * THREAD_BYTES).min(host.response_bytes());
     let overhead_bytes = CODE_BYTES + thread_bytes;
     let total = overhead_bytes.saturating_add(tensor_bytes).saturating_add(host.response_bytes());

@@ -1,4 +1,6 @@
-//! Comparison of a launch's inputs with those in the manifest. The ranks compare rows and weights, since they know which they read.
+//! Warnings about code and configuration files that have changed since the run last read them.
+//!
+//! Data and weights are compared by the ranks instead, since only they know which rows and weights they read.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,4 +1,7 @@
 //! `--continue`: one command that begins a run, and resumes it when repeated.
+//!
+//! A run's *length* is its number of iterations or epochs. It is the one setting that the repeated command may
+//! increase.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -32,7 +35,9 @@ pub enum Continuation {
 /// another dtype. Its length may grow, and an upgrade may have changed the shipped texts.
 pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Continuation> {
     let run = RunDir::new(dir);
-    // An extension gets its resume state before its manifest changes, and other processes may be reading both.
+    // The order of these two reads matters. Another process may be extending the run: it creates the resume state
+    // first, and marks the manifest as unfinished afterwards. The reverse order could see neither a state nor a
+    // finished run.
     let manifest = run.manifest();
     let has_save = run.is_resumable();
     let manifest = match manifest {
@@ -47,7 +52,8 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
         }
     };
 
-    // A run that `--iterations` ended is unfinished even if its state is gone.
+    // The manifest also says `completed` if `--iterations` ended the run early. Such a run counts as finished only if
+    // it has reached the iteration that this command asks for.
     let target_iteration = match run.graph().map(|graph| graph.schedule) {
         Some(Schedule::Iterations(count)) => count.min(options.iterations.unwrap_or(count)),
         _ => 0,
@@ -73,6 +79,7 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
         if stored.extended_from.is_some() {
             return Ok(Continuation::Extend(length));
         }
+        // The params differ, but give the length that the run has already.
         changes.clear();
     }
 
@@ -86,14 +93,17 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
         ));
     }
 
+    if !has_save {
+        return Ok(Continuation::Done);
+    }
     Ok(match options.iterations {
-        _ if !has_save => Continuation::Done,
         Some(iterations) if StoredRun::read(&run)?.has_reached(iterations) => Continuation::Done,
         _ => Continuation::Resume,
     })
 }
 
-/// Returns the program with its integer params reset to the stored run's, and the changed ones, which may be a new length.
+/// Separates the overrides that may be a new length: integers that differ from the stored run's, such as `steps=60`
+/// after `steps=30`. Returns the program with those changes undone, and the changed overrides.
 pub(super) fn split_changed_integers(program: &Program, manifest: &Manifest) -> (Program, Overrides) {
     let is_changed = |(name, value): &(String, String)| match (value.parse::<i64>(), manifest.params.get(name)) {
         (Ok(now), Some(Const::Int(before))) => now != *before,
@@ -139,7 +149,8 @@ fn saved_nothing(run: &RunDir) -> bool {
     job.is_ok_and(|job| job["no_save"] == true || job["only_rank"].is_number())
 }
 
-/// Lists the differences between this request and the stored run's.
+/// Describes each difference between this request and the stored run: in the program's text, its libraries, its params,
+/// the seed and the dtype.
 fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Manifest) -> Vec<String> {
     let before_upgrade = BeforeUpgrade::of(program, run);
     let program = before_upgrade.as_ref().map_or(program, |earlier| &earlier.program);
@@ -154,21 +165,21 @@ fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: 
     }
 
     // Comments and layout are ignored: those of a shipped program can change with an upgrade.
-    let is_stored = |text: &str, copy: &Path, digest: &str| {
+    let matches_copy = |text: &str, copy: &Path, digest: &str| {
         manifest::sha256(text) == digest
             || untrusted::read(&run.path().join(copy)).is_ok_and(|stored| {
                 manifest::sha256(&stored) == digest && same_code(&without_secrets(&stored), &without_secrets(text))
             })
     };
     let mut changes = vec![];
-    if !is_stored(&program.text, Path::new(PROGRAM), &manifest.program.sha256) {
+    if !matches_copy(&program.text, Path::new(PROGRAM), &manifest.program.sha256) {
         changes.push(format!("`{}` has changed", program.name));
     }
 
     // A shipped library that is no longer imported shows as a changed program or param.
     for library in manifest.libraries.iter().filter(|library| !is_shipped_library(&library.file)) {
         let mut sources = compiled.sources.iter().map(|(_, source)| source);
-        let is_unchanged = |text: &str| is_stored(text, &library.copy, &library.sha256);
+        let is_unchanged = |text: &str| matches_copy(text, &library.copy, &library.sha256);
         if !sources.any(|source| source.name == library.file && is_unchanged(&source.text)) {
             changes.push(format!("`{}` has changed", library.file));
         }
@@ -178,7 +189,8 @@ fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: 
         changes.extend(errors.map(|error| format!("in its program, {}", error.message)));
     }
 
-    // The params that the driver adds by itself may differ between versions.
+    // An upgrade of rlhf may change the overrides that the driver adds by itself. So after one, a param is compared
+    // only if the user has given it, now or for the stored run.
     let is_given = |name: &String| program.params.iter().any(|(given, _)| given == name);
     let is_automatic =
         |name: &String| name == "hidden_size" || manifest.params.get(name) == Some(&Const::Text(NO_DATA.into()));
@@ -204,6 +216,7 @@ fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: 
         }
     }
 
+    // Overrides of the stored run that the program no longer has.
     let removed = manifest.overridden.iter().filter(|name| compiled.params.iter().all(|param| param.name != **name));
     let removed = removed.filter(|name| is_compared(name) && compiled.graph.is_some());
     changes.extend(removed.map(|name| format!("`{name}` was given and is not")));

@@ -29,7 +29,8 @@ impl DeviceChoice {
         if let Some(device) = requested_device(request.options.device)? {
             return Ok(DeviceChoice::Fixed(device));
         }
-        // A launcher's processes cannot communicate before their ranks start, so all use the CPU. Only the first warns.
+        // The processes of a launcher cannot agree on a device before their ranks start, so all take the CPU. The first
+        // one goes on below, to warn if it has GPUs.
         if !request.is_first() {
             return Ok(DeviceChoice::Fixed(DeviceType::Cpu));
         }
@@ -73,8 +74,11 @@ impl DeviceChoice {
 
 /// Returns the device that the user asks a new run to take: that of the flag, or else of `RLHF_DEVICE`.
 pub fn requested_device(flag: Option<DeviceType>) -> Result<Option<DeviceType>> {
+    if flag.is_some() {
+        return Ok(flag);
+    }
+
     match &*std::env::var_os(DEVICE).unwrap_or_default().to_string_lossy() {
-        _ if flag.is_some() => Ok(flag),
         "" => Ok(None),
         "cpu" => Ok(Some(DeviceType::Cpu)),
         "cuda" => Ok(Some(DeviceType::Cuda)),
@@ -116,7 +120,8 @@ pub fn claim_gpus(ranks: usize) -> Result<String> {
     Ok(format!("gpu   {ranks}{of_visible} × {}; {ranks_hint}`--device cpu` uses the CPU", gpus[0].name))
 }
 
-/// Makes the warning of a run that takes the CPU after this fault. If ranks were launched, those on the CPU replace their logs.
+/// Makes the warning of a run that falls back to the CPU after `fault`. If it `has_launched` ranks on the GPUs, the
+/// help adds that their logs will be overwritten.
 pub fn fallback_warning(fault: &Diagnostic, has_launched: bool) -> Diagnostic {
     let code = if fault.code.is_empty() { String::new() } else { format!(" ({})", fault.code) };
     let message = format!("using the CPU, since the run cannot start on the GPU{code}: {}", fault.message);

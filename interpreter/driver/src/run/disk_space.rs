@@ -23,14 +23,19 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
     let Some(disk) = rustix::fs::statvfs(existing).ok().filter(|disk| disk.f_blocks > 0) else {
         return Ok(vec![]);
     };
+    // What an interrupted save has left in staging folders counts as free.
     let free = disk.f_bavail as f64 * disk.f_frsize as f64 + used_bytes(out, |name| name.starts_with(STAGING));
 
-    // A directory is complete before the earlier one is removed. Kept checkpoints expire only after all models are saved.
+    // Between saves, the disk holds the kept checkpoints, the latest models and the resume state. The latest models take
+    // no space of their own if they are hard-linked with a kept checkpoint.
     let size = SaveSize::of(settings, shapes);
     let keep = settings.keep;
     let is_latest_linked = keep.last > 0 && has_hard_links(existing);
-    let versions = settings.kept() as f64 + f64::from(!is_latest_linked);
+    let latest_copies = if is_latest_linked { 0.0 } else { 1.0 };
+    let versions = settings.kept() as f64 + latest_copies;
     let retained = versions * size.models + size.state;
+    // A save needs more for a while, since it completes each directory before it removes the earlier one. A kept
+    // checkpoint is removed only after all models are saved.
     let in_flight = size.state.max(if settings.kept() > 0 { size.models } else { size.largest_model });
 
     // Existing saves that this run replaces give their space back.
@@ -58,7 +63,8 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
         bytes(size.models as u64),
         bytes(size.state as u64)
     ));
-    if free < size.largest_model || free + replaced < size.models + bases {
+    let cannot_save_once = free < size.largest_model || free + replaced < size.models + bases;
+    if cannot_save_once {
         return Err(error.into());
     }
     Ok(vec![Diagnostic { level: Level::Warning, ..error }])
@@ -72,7 +78,8 @@ fn has_hard_links(dir: &Path) -> bool {
     tempfile::NamedTempFile::new_in(dir).is_ok_and(link)
 }
 
-/// Bytes of the entries of a directory with a wanted name. The hard links of a file share its size.
+/// Sums the sizes of those entries of `dir` whose names are wanted, with everything below them. A file with n hard
+/// links counts 1/n of its size at each.
 fn used_bytes(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> f64 {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut pending = Vec::from_iter(entries(dir).filter(|entry| is_wanted(&entry.file_name().to_string_lossy())));

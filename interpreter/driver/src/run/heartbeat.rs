@@ -15,6 +15,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
 /// Timer since the last event of any local rank.
 pub struct Heartbeat {
+    /// Silence after which the run fails: `--patience`.
     patience: Duration,
     /// Silence after which the ranks of other processes consider the local ranks lost.
     peer_timeout: Duration,
@@ -40,7 +41,8 @@ impl Heartbeat {
     pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Diagnostic> {
         self.silence += HEARTBEAT;
 
-        let has_waiting_peers = local.count < local.ranks && !local.meet.is_empty() && ranks.ready() && !ranks.done();
+        // Ranks of other processes give up on ours after `peer_timeout`, so waiting longer than that is of no use.
+        let has_waiting_peers = local.count < local.ranks && local.has_peers() && ranks.ready() && !ranks.done();
         let (timeout, setting) = if has_waiting_peers && self.peer_timeout < self.patience {
             (self.peer_timeout, "RLHF_HEARTBEAT_TIMEOUT")
         } else {
@@ -48,21 +50,20 @@ impl Heartbeat {
         };
 
         // Each limit is reported once, in the heartbeat during which the silence crosses it.
-        let limits = [timeout, Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64()))];
+        let warning_limit = Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64()));
+        let limits = [timeout, warning_limit];
         let reached = limits
             .into_iter()
             .find(|limit| (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.grace)))?;
 
+        let (_, last_seen) = ranks.last_position(local.first);
         let on_host = local.on_host();
         let subject = match local.count {
             1 => format!("rank {}{on_host} does", local.first),
             count => format!("ranks {} to {}{on_host} do", local.first, local.first + count - 1),
         };
-        let message = format!(
-            "no progress for {} s: {subject} not respond, last seen {}",
-            reached.as_secs_f64(),
-            ranks.place(local.first).1
-        );
+        let message =
+            format!("no progress for {} s: {subject} not respond, last seen {last_seen}", reached.as_secs_f64());
         let help = format!(
             "{setting} ends a run after {} s without progress; `--restarts N` then resumes it",
             timeout.as_secs_f64()

@@ -1,4 +1,7 @@
 //! The host memory and the processes that a run's responses, pools and episodes need on one machine.
+//!
+//! A *pool* is a dataset to which the program appends rows as it runs. An *episode* is one response's exchange with an
+//! environment. It takes a worker process, and a second process if an agent drives it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,7 +28,8 @@ const AGENT_BYTES: f64 = 16e6;
 #[derive(Default)]
 pub struct HostNeeds {
     response_bytes: f64,
-    /// The largest needs of each environment's calls.
+    /// The needs of each environment, by its index in `Graph::rewards`. Of several calls with one environment, the
+    /// largest counts.
     environments: BTreeMap<u32, EpisodeNeeds>,
     span: Span,
 }
@@ -50,6 +54,7 @@ impl HostNeeds {
 
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
+            // The responses that are stored in a pool.
             if let NodeKind::Append(append) = &node.kind {
                 let rows = graph.pool(append.data).map_or(0, |pool| pool.size) as f64;
                 // No run adds more rows than its iterations make.
@@ -61,12 +66,14 @@ impl HostNeeds {
                 }
             }
 
+            // The responses of a `generate` call: the current batch, and those that `stale:` samples ahead.
             let (NodeKind::Generate { rollout, with, engine, .. }, Some(mesh)) = (&node.kind, placement.mesh(id))
             else {
                 continue;
             };
 
             let replicas = if engine.is_some() { 1 } else { mesh.layout.dp };
+            // A data-parallel replica is counted on the machine that has its first rank.
             let ranks = local_ranks.clone().filter_map(|rank| mesh.coordinates(rank));
             let local_replicas =
                 ranks.filter(|position| position.tp == 0 && position.pp == 0 && position.dp < replicas).count() as f64;
@@ -78,18 +85,21 @@ impl HostNeeds {
                 needs.span = node.span;
             }
 
+            // The episodes of a call with an environment. `workers:` limits how many run at once; by default as many
+            // run as are decoded together.
             if let Some(with) = with {
                 let env = &graph.rewards[with.env.0 as usize];
                 let rows = engine.as_ref().map(|engine| engine.workers * engine.urls().len()).or(mesh.layout.decode);
                 let running = (batch + lookahead / 2.0)
                     .min(env.workers.or(rows).map_or(DECODING_ROWS as f64, |rows| rows as f64));
-                let agents = f64::from(env.options.agent.is_some());
+                let agents_per_episode = if env.options.agent.is_some() { 1.0 } else { 0.0 };
                 let live_episodes = (running + lookahead / 2.0).min(batch + lookahead / 2.0);
                 let env_needs = needs.environments.entry(with.env.0).or_default();
-                env_needs.bytes = env_needs
-                    .bytes
-                    .max(local_replicas * (SUPERVISOR_BYTES + live_episodes * (WORKER_BYTES + agents * AGENT_BYTES)));
-                env_needs.processes = env_needs.processes.max(local_replicas * running * (1.0 + agents));
+                env_needs.bytes = env_needs.bytes.max(
+                    local_replicas
+                        * (SUPERVISOR_BYTES + live_episodes * (WORKER_BYTES + agents_per_episode * AGENT_BYTES)),
+                );
+                env_needs.processes = env_needs.processes.max(local_replicas * running * (1.0 + agents_per_episode));
             }
         }
         needs
@@ -147,10 +157,11 @@ pub fn process_limit() -> Option<usize> {
     };
 
     let is_root = number_after("/proc/self/status", "Uid:") == Some(0);
-    let user_limit = number_after("/proc/self/limits", "Max processes").filter(|_| !is_root);
+    let user_limit = if is_root { None } else { number_after("/proc/self/limits", "Max processes") };
     user_limit.into_iter().chain(number_after("/sys/fs/cgroup/pids.max", "")).min()
 }
 
+/// The product of the axes' maximum sizes. An axis without a known maximum counts as 1.
 fn element_count(graph: &Graph, axes: impl IntoIterator<Item = AxisId>) -> f64 {
     axes.into_iter().map(|axis| graph.most(axis).unwrap_or(1) as f64).product()
 }

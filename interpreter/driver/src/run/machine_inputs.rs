@@ -31,7 +31,10 @@ pub fn collect(options: &RunOptions, run: &Validated, checkpoints: &[PathBuf]) -
     MachineInputs { version: env!("CARGO_PKG_VERSION").into(), inputs: texts.chain(files).collect() }
 }
 
-/// Names an input's files. The digests of weights also cover each tensor, since the manifest's samples can miss a small one.
+/// Returns the name and digest of each file of an input. Each digest also covers the files before it.
+///
+/// The given digests of weights come from evenly spaced samples, which can miss a small tensor. So the beginning of
+/// every tensor is hashed into them here.
 fn file_digests(kind: InputKind, mut files: Vec<HashedFile>) -> Vec<FileDigest> {
     if kind == InputKind::Weights {
         let paths = Vec::from_iter(files.iter().map(|file| file.path.as_path()));

@@ -43,7 +43,8 @@ pub fn checkpoints(
 ) -> Result<Vec<PathBuf>> {
     workload::per_model(graph, |preceding, model, checkpoint, span| {
         let parts = Parts::of(model);
-        let original = earlier.and_then(|job| job.checkpoints.get(preceding.len()));
+        let model_index = preceding.len();
+        let original = earlier.and_then(|job| job.checkpoints.get(model_index));
         if let Some(kept) = original.filter(|dir| hub::has_parts(Path::new(dir), parts)) {
             return Ok(kept.into());
         }
@@ -103,7 +104,8 @@ pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Re
     Ok(())
 }
 
-/// Checks that the local ranks fit in host or GPU memory. Returns the plan's status line.
+/// Refuses a run whose local ranks exceed the device's memory, the host's memory, or the limit on processes or address
+/// space. Otherwise returns the status line that describes the run: `plan  one rank on cpu, 8 threads · …`.
 pub fn check_memory(
     run: &Validated,
     shapes: &[ModelShape],
@@ -116,6 +118,8 @@ pub fn check_memory(
     let device = run.choice.device();
     let host = HostNeeds::new(graph, &run.placement, &local_ranks);
 
+    // CPU ranks share the machine's memory, so their needs add up. On GPUs, the largest rank must fit on the fullest
+    // GPU.
     let (need, available) = match device {
         DeviceType::Cpu => (needed_memory(forecast, &local_ranks), machine::available_memory()),
         DeviceType::Cuda => {
@@ -135,6 +139,7 @@ pub fn check_memory(
         return Err(refusal.into());
     }
 
+    // Responses and episodes must fit into the host memory that the tensors leave.
     let on_host = match device {
         DeviceType::Cpu => need.total(),
         DeviceType::Cuda => 0,
@@ -145,6 +150,7 @@ pub fn check_memory(
         return Err(refusal.into());
     }
 
+    // The limit on address space applies to each rank separately.
     for rank in local_ranks.map(|rank| rank..rank + 1) {
         let tensor_bytes = if device == DeviceType::Cpu { needed_memory(forecast, &rank).total() } else { 0 };
         let rank_needs = HostNeeds::new(graph, &run.placement, &rank);
@@ -202,6 +208,7 @@ pub fn free_bytes_per_rank(device: DeviceType, ranks: usize) -> Option<u64> {
 fn needed_memory(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
     let mut need = Memory::default();
     for peak in &forecast.memory {
+        // One entry stands for consecutive ranks with the same peak. Count those of them that are in `ranks`.
         let end = ranks.end.min(peak.first + peak.count);
         let count = end.saturating_sub(ranks.start.max(peak.first)) as u64;
         need.weights += count * peak.weights;

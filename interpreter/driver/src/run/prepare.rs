@@ -1,4 +1,7 @@
 //! Second stage of a launch: downloads weights, sizes memory, creates the run directory and writes the ranks' job.
+//!
+//! Throughout, `earlier` is the run that is being resumed, and `stored` is its job. Under an external launcher every
+//! process runs this stage, and the *first* process is the one with rank 0.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -55,7 +58,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let keep = keep::requested(options, graph, stored)?;
     if validated.choice == DeviceChoice::TryGpus {
-        // A `LIBTORCH` that no device can use is no fault of the GPUs.
+        // Check `LIBTORCH` for the CPU first: if it is unusable there too, fail now rather than fall back to the CPU.
         Libtorch::named(&Target::Cpu)?;
     }
     let (launcher, gpu_line) = reporter.blame_gpus(find_launcher(request, &validated))?;
@@ -130,7 +133,7 @@ fn find_launcher(request: &Request, validated: &Validated) -> Result<(Launcher, 
         (None, None) => placement.ranks,
     };
 
-    let gpu_line = (*choice == DeviceChoice::TryGpus).then(|| claim_gpus(on_node)).transpose()?;
+    let gpu_line = if *choice == DeviceChoice::TryGpus { Some(claim_gpus(on_node)?) } else { None };
     let target = Target::local(choice.device(), on_node);
     Ok((Launcher::find(request.options.rank_executable.as_deref(), &target)?, gpu_line))
 }
@@ -277,8 +280,9 @@ fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     Ok(match (earlier, request.is_first()) {
         (Some(earlier), true) => earlier.dir.clone(),
         (Some(earlier), false) => create::join(Some(earlier.dir.clone()))?,
-        (None, true) => match options.out.as_deref().filter(|_| options.continues) {
-            Some(out) if out.join(PROGRAM).is_file() => out.into(),
+        (None, true) => match options.out.as_deref() {
+            // `--continue` starts over in the directory of a run that has no resume state.
+            Some(out) if options.continues && out.join(PROGRAM).is_file() => out.into(),
             _ => create::create(shared.as_deref().or(options.out.as_deref()), &program.stem)?,
         },
         (None, false) => create::join(shared)?,
@@ -336,7 +340,9 @@ fn announce(
             "      chosen by estimates; `rlhf profile{flag}` with the same program measures its models for a better choice"
         ));
     }
-    if let Some(network) = rlhf_reports::network_note(forecast).filter(|_| options.placement.is_auto()) {
+    if options.placement.is_auto()
+        && let Some(network) = rlhf_reports::network_note(forecast)
+    {
         reporter.note(network);
     }
     if ranks > 1 {
@@ -344,8 +350,10 @@ fn announce(
     }
 
     reporter.note(format!("run   {}", job.out));
-    let left_out = graph.params.iter().find(|param| param.source() == Some(NO_DATA));
-    if let Some(param) = left_out.filter(|_| graph.evals.is_empty()) {
+    let disabled_data = graph.params.iter().find(|param| param.source() == Some(NO_DATA));
+    if graph.evals.is_empty()
+        && let Some(param) = disabled_data
+    {
         reporter.note(format!("eval  none; `{}=FILE` evaluates on held-out rows", param.name));
     }
     if let Some(criterion) = &job.keep.best {
@@ -378,13 +386,13 @@ fn announce(
 /// Stores the first row for the report.
 fn write_first_row(out: &Path, validated: &Validated) -> Result<()> {
     let mut preview = validated.preview.clone();
-    // A dataset of the hub is downloaded after the check.
+    // The check could not preview training data that was not downloaded yet, so read its first row now.
     if !preview.datasets.iter().any(|data| data.trained) {
         preview = Session::new(Scripts::LeaveOut).preview(&validated.graph, &validated.program.folder, Extent::Head, 1);
     }
 
     let mut row = FirstRow { datasets: preview.lines(), calls: preview.rows };
-    // The ids would spell out a secret that the text masks.
+    // Secrets are masked in the row's text, but could still be decoded from its token ids.
     row.calls.iter_mut().for_each(|call| call.ids.clear());
     write_json(out, FIRST_ROW, &secrets::in_strings(serde_json::json!(row), &secrets::mask))
 }

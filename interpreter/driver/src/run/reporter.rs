@@ -1,4 +1,6 @@
 //! The supervisor's output: sends the events of one launch to the caller, and accumulates its summary.
+//!
+//! A *note* is a status line. A *notice* is a line that is shown even in a quiet run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,9 +29,11 @@ pub struct Reporter<'a> {
     pub log: DiagnosticLog,
     /// Iterations that this process knows to be finished.
     pub finished: usize,
-    /// The warnings that both the check and the ranks find: a condition that too few rows meet, and unseen media.
+    /// Code and span of the warnings about data rows so far. The check and the ranks can both find these, and only the
+    /// first is reported.
     row_warnings: BTreeSet<(Code, Option<Span>)>,
-    /// The messages of the warnings about rewards that any rank or worker may find.
+    /// Messages of the warnings about rewards so far. Every rank and worker can find these, and only the first is
+    /// reported.
     reward_warnings: BTreeSet<String>,
     /// Set until the ranks are ready, if the run has chosen the GPUs automatically.
     pub gpu_attempt: Option<GpuAttempt>,
@@ -109,14 +113,18 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// Passes on the outcome of a step that depends on the device. A fault of the device ends an attempt on the GPUs.
+    /// Returns `outcome` unchanged. If it is a fault of the device during a [`GpuAttempt`], this records it as the
+    /// attempt's failure, which makes the run fall back to the CPU.
     pub fn blame_gpus<T>(&mut self, outcome: Result<T>) -> Result<T> {
         if let (Some(attempt), Err(error)) = (&mut self.gpu_attempt, &outcome) {
-            attempt.failure = error.diagnostics.first().filter(|_| error.is_device_fault).cloned();
+            attempt.failure = if error.is_device_fault { error.diagnostics.first().cloned() } else { None };
         }
         outcome
     }
 
+    /// Logs a diagnostic and sends it to the caller, with its secrets masked. Repeated and allowed warnings are
+    /// dropped. A fault of the device during a [`GpuAttempt`] is only recorded, since the run will fall back to the
+    /// CPU.
     pub fn diagnostic(&mut self, mut diagnostic: Diagnostic) {
         crate::caller_terms::reword(&mut diagnostic, &self.sources);
         secrets::mask_diagnostic(&mut diagnostic);

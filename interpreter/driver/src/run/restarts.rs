@@ -48,7 +48,9 @@ pub(super) fn run(
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();
         reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
-        if let Some(earlier) = attempt.earlier.as_ref().filter(|_| request.is_first()) {
+        if request.is_first()
+            && let Some(earlier) = &attempt.earlier
+        {
             reporter.log.open(&earlier.dir, 0);
         }
         reporter.gpu_attempt = (attempt.choice == DeviceChoice::TryGpus).then(GpuAttempt::default);
@@ -60,10 +62,12 @@ pub(super) fn run(
             reporter.diagnostic(warning.clone());
         }
 
+        // `outcome` is an error if no ranks were started. Otherwise it holds their failure, if they had one.
         let launch = prepare::prepare(&request, attempt, &mut reporter);
         let outcome = launch.and_then(|launch| launch.supervise(&mut reporter, inbox, &policy));
         gpus::forget();
 
+        // The run chose the GPUs by itself, and could not start on them: go round again on the CPU.
         if let Some(GpuAttempt { failure: Some(failure), warnings, .. }) = reporter.gpu_attempt.take() {
             // The failure may be a download of libtorch that Ctrl-C has ended, which is no reason to fall back.
             if inbox.is_stopping || inbox.receive(Duration::ZERO).is_some() {
@@ -95,14 +99,14 @@ pub(super) fn run(
             return Ok(reporter.summary);
         };
 
-        // A restart on these machines would wait for the silent one.
+        // If another machine has stopped responding, a restart on the same machines would only wait for it again.
         let needs_other_machines = matches!(failure.blame, Blame::SilentTask(_)) && policy.abandons_lost_machines();
         if failure.cause.code != Code::RankLost || inbox.is_stopping || max_restarts == 0 || needs_other_machines {
             return Err(give_up(failure, &request, &policy, reporter, inbox));
         }
 
         // The ranks have exited, so any message is a request to stop.
-        let pause = request.launched.as_ref().map_or(Duration::ZERO, |_| PAUSE);
+        let pause = if request.launched.is_some() { PAUSE } else { Duration::ZERO };
         if inbox.receive(pause).is_some() {
             return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
         }
@@ -120,7 +124,8 @@ pub(super) fn run(
 
         // Without a save the device would be chosen anew, and a GPU that has just failed would give way to the CPU.
         request.options.device = Some(device);
-        // This machine may lack the key with which rank 0 has sealed the program's secrets.
+        // Resuming reads the stored program, whose secrets are encrypted with a key that this machine may lack. A
+        // program with secrets therefore restarts by `--continue`, which takes them from the command.
         let has_secrets = matches!(&request.origin, Origin::New(program) if program.has_secrets());
         if resume::has_state(&summary.dir) && !has_secrets {
             request.origin = Origin::Resumed(summary.dir, vec![]);
@@ -148,7 +153,8 @@ fn report_already_complete(dir: &Path, request: &Request, reporter: &Reporter) {
 /// Makes the error of a run that this process does not restart, and tells the launcher whom it blames.
 fn give_up(failure: Failure, request: &Request, policy: &FaultPolicy, reporter: Reporter, inbox: &mut Inbox) -> Error {
     let Failure { cause, blame } = failure;
-    // A scheduler's signal may have caused the error, which must not keep a preempted job from being requeued.
+    // An error during a stop may come from the scheduler's signal rather than from the program. No blame is recorded
+    // then, since blaming the program would keep a preempted job from being requeued.
     let is_doubtful = blame == Blame::Program && inbox.is_stopping;
     if let Some(dir) = &policy.failure_dir
         && !is_doubtful
@@ -157,7 +163,8 @@ fn give_up(failure: Failure, request: &Request, policy: &FaultPolicy, reporter: 
         if let Err(error) = blame.record(dir, task) {
             reporter.notice(format!("RLHF_FAILURE_DIR={} cannot be written: {error}", dir.display()));
         }
-        // The launcher ends all processes when one exits, so the one that knows the cause goes first.
+        // The launcher ends all processes as soon as one exits. This one has only lost contact, so it waits to let the
+        // process that knows the cause report first.
         if blame == Blame::Peers && request.launched.is_some() && !inbox.is_stopping {
             inbox.receive(PAUSE);
         }

@@ -1,4 +1,7 @@
 //! The bytes that a run's saves take on disk, with their headers, indexes and small files.
+//!
+//! A save has two parts: a directory for each model that the program changes, and the *resume state*, which holds
+//! master weights, optimizer moments and the responses that were sampled ahead.
 
 use std::path::{Path, PathBuf};
 
@@ -42,8 +45,9 @@ pub struct SaveSize {
     /// The directories of all models and of their adapters.
     pub models: f64,
     pub largest_model: f64,
+    /// The resume state.
     pub state: f64,
-    /// The bases under merged adapters, which are written once.
+    /// The base models into which a starting adapter was merged. They are written once, not at every save.
     pub bases: f64,
     /// The temporary checkpoints of inference servers.
     pub served: f64,
@@ -69,7 +73,8 @@ impl<'a> SaveSettings<'a> {
             Schedule::Epochs(_) => usize::MAX,
         };
         let saves = saves.min(self.iterations.unwrap_or(saves));
-        self.keep.last.min(saves).saturating_add(self.keep.best.is_some().into())
+        let best_checkpoints = usize::from(self.keep.best.is_some());
+        self.keep.last.min(saves).saturating_add(best_checkpoints)
     }
 
     /// The layout in which a model is trained. One that follows another model, as an EMA does, counts as data parallel.
@@ -97,6 +102,7 @@ impl SaveSize {
         size
     }
 
+    /// Adds one model's directories, and its share of the resume state.
     fn add_model(&mut self, settings: &SaveSettings, id: ModelId, shape: &ModelShape) {
         let graph = settings.graph;
         let model = graph.model(id);
@@ -119,8 +125,9 @@ impl SaveSize {
             + tensors * TENSOR_ENTRY
             + layout.ranks() as f64 * BLOCK
             + small_file_bytes;
-        let adapters = model.lora.as_ref().map(|lora| memory::adapters(shape, lora) as f64);
-        let adapter_folder_bytes = adapters.map(|count| 4.0 * count + tensors * TENSOR_ENTRY + small_file_bytes);
+        let adapter_parameters = model.lora.as_ref().map(|lora| memory::adapters(shape, lora) as f64);
+        let adapter_folder_bytes =
+            adapter_parameters.map(|count| 4.0 * count + tensors * TENSOR_ENTRY + small_file_bytes);
         self.models += folder_bytes + adapter_folder_bytes.unwrap_or(0.0);
         self.largest_model = self.largest_model.max(folder_bytes);
 
@@ -130,15 +137,21 @@ impl SaveSize {
             self.bases += folder_bytes;
         }
         if graph.engines().any(|(_, served, engine)| served == id && engine.transfer == Transfer::Disk) {
-            self.served += adapter_folder_bytes.filter(|_| shape.passes.servers_read_adapters).unwrap_or(folder_bytes);
+            self.served += match adapter_folder_bytes {
+                Some(bytes) if shape.passes.servers_read_adapters => bytes,
+                _ => folder_bytes,
+            };
         }
 
-        // Master weights and both moments are stored in f32, as one rectangle per tensor shard. Replicas split some of those.
+        // The resume state holds the master weights in f32, and both of Adam's moments if the model has an optimizer.
         let f32_buffers = if model.optim.is_some() { 3.0 } else { 1.0 };
-        let stale_buffers = f64::from(has_stale_weights(graph, id));
+        let stale_buffers = if has_stale_weights(graph, id) { 1.0 } else { 0.0 };
+        // A buffer is stored as rectangles of its tensors, each with an entry in a header: one rectangle per
+        // tensor-parallel shard, and a few more wherever the boundary between two data-parallel replicas cuts through a
+        // tensor.
         let splits = if layout.zero == 0 { 1.0 } else { shape.layers as f64 + 2.0 };
         let rectangles = tensors * layout.tp as f64 + 3.0 * splits * ((layout.dp - 1) * layout.tp) as f64;
-        self.state += adapters.unwrap_or(parameters) * (4.0 * f32_buffers + element_size * stale_buffers);
+        self.state += adapter_parameters.unwrap_or(parameters) * (4.0 * f32_buffers + element_size * stale_buffers);
         self.state += rectangles * (f32_buffers + stale_buffers) * TENSOR_ENTRY;
     }
 }
@@ -174,7 +187,7 @@ fn stored_responses(graph: &Graph, node: &Node, shapes: &[ModelShape]) -> f64 {
 
     // A token is stored with its log-probability. An MoE adds a checksum, and for replay two bytes per expert at most.
     let passes = &shapes[model.0 as usize].passes;
-    let experts = f64::from(sampling.replay_routing) * passes.moe_layers as f64 * passes.chosen_experts as f64;
+    let experts = if sampling.replay_routing { passes.moe_layers as f64 * passes.chosen_experts as f64 } else { 0.0 };
     let routing = if passes.moe_layers > 0 { 8.0 + 2.0 * experts } else { 0.0 };
     graph.staleness(node).oldest as f64 * responses * (limit as f64 * (8.0 + routing) + RESPONSE_ENTRY)
 }

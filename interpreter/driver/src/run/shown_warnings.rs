@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::source::Span;
 
-/// The first warning on each subject and span. A subject is a code, or else a message without its digits, which differ by rank.
+/// The first warning for each subject and span. The *subject* of a warning is its code. If it has none, the subject is
+/// its message without digits, since each rank reports its own numbers.
 #[derive(Default)]
 pub(super) struct ShownWarnings(BTreeMap<(String, Option<Span>), FirstWarning>);
 
@@ -15,7 +16,10 @@ struct FirstWarning {
 }
 
 impl ShownWarnings {
-    /// Whether to show a rank's warning. The first rank with a subject reports on it, and rank 0 may add to that.
+    /// Records a rank's warning, and returns whether to show it.
+    ///
+    /// The rank that raised a subject first has all its warnings on it shown. Of the other ranks only rank 0 is heard,
+    /// if its message differs from the first one and is not about a lost rank.
     pub fn admit(&mut self, warning: &Diagnostic, rank: usize) -> bool {
         let subject = match warning.code.as_str() {
             "" => warning.message.replace(char::is_numeric, ""),

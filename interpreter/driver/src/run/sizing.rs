@@ -19,14 +19,18 @@ use crate::plan::allocation::Allocation;
 use crate::plan::workload::{self, DataProfile};
 use crate::run_dir::forecast_inputs::ForecastInputs;
 
-/// The sizes that a [`Job`](rlhf_plan::job::Job) takes over, under the same names.
+/// The chosen sizes. They are copied to the fields of the same names in [`Job`](rlhf_plan::job::Job).
 pub(super) struct Sizing {
     pub threads: usize,
+    /// Tokens of a micro-batch in training.
     pub pass_tokens: usize,
+    /// Tokens of a forward pass without gradients.
     pub scoring_tokens: usize,
     pub recompute_above: Option<usize>,
     pub reduced_sizes: Option<ReducedSizes>,
+    /// Bytes of host memory into which a rank may copy its tensors, so that training continues while a save is written.
     pub snapshot_memory: u64,
+    /// Forecast peak memory of each rank, in bytes.
     pub counted: Vec<u64>,
     /// The memory estimate, from which the job takes the sizes of KV caches and of the logits exchange.
     pub occupancy: Occupancy,
@@ -67,12 +71,13 @@ pub(super) fn choose(
         None => resumed_on_same_meshes
             .map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),
     };
-    let pass_tokens = match resumed_on_same_meshes.filter(|_| device == DeviceType::Cpu) {
-        Some(earlier) => earlier.job.pass_tokens,
-        None => calls.pass_tokens(placement, free.unwrap_or(0)),
+    let pass_tokens = match resumed_on_same_meshes {
+        Some(earlier) if device == DeviceType::Cpu => earlier.job.pass_tokens,
+        _ => calls.pass_tokens(placement, free.unwrap_or(0)),
     };
     let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
 
+    // Build the cost model again with the chosen sizes, for the forecast.
     let mut costs = calls.costs;
     costs.workload.limits.scoring = scoring_tokens as f64;
     costs.workload.limits.training = pass_tokens as f64;
@@ -91,7 +96,8 @@ pub(super) fn choose(
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         reduced_sizes: may_shrink.then(|| ReducedSizes::new(&calls, placement, &occupancy)),
         snapshot_memory: match options.only_rank {
-            // With `--only-rank`, always snapshot as the planned machines would, unless that duplicates offloaded state.
+            // `--only-rank` imitates a rank of other machines, so this machine's free memory does not limit its
+            // snapshots. The exception is an offloaded optimizer, whose state would then be in host memory twice.
             Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
             _ => snapshot_memory(device, &counted, &forecast, local.on_node),
         },

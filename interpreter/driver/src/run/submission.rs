@@ -58,7 +58,10 @@ pub fn check_job(
         submitted: Some(allocation.clone()),
         template_time: rlhf_text::local_time(),
     };
-    if let (Submission::Direct, Some(out), false) = (submission, &options.out, options.continues) {
+    if submission == Submission::Direct
+        && !options.continues
+        && let Some(out) = &options.out
+    {
         create::check_unused(out)?;
     }
 
@@ -78,7 +81,8 @@ pub fn check_job(
     Ok(JobCheck { warnings, sources: run.sources })
 }
 
-/// Turns the errors about files that are not on this machine into warnings.
+/// Turns the errors about files that are not on this machine into warnings. It lists the data, templates and reward
+/// code that are absent, and recognises the error about each by its code and span.
 pub(super) fn excuse_absent_files(diagnostics: &mut [Diagnostic], graph: &Graph, folder: &Path) {
     let is_absent = |path: &str| files::find(folder, path).is_none() && rlhf_data::glob_files(folder, path).is_empty();
     let data =
@@ -127,7 +131,7 @@ fn check_validated(run: &Validated, options: &RunOptions, submission: Submission
     }));
     warnings.extend(graph.data.iter().filter_map(|data| unchecked_dataset(data, &program.folder)));
 
-    let shapes = placement::local(graph, &program.folder);
+    let shapes = placement::local_shapes(graph, &program.folder);
     if !options.placement.is_auto() {
         warnings.extend(prepare::check_placement(run, &shapes)?);
         warnings.extend(run.allocation.ranks_without_call(&run.placement));
@@ -159,6 +163,7 @@ fn check_memory(run: &Validated, options: &RunOptions, shapes: &[ModelShape]) ->
     let calls = workload::calls(&run.graph, shapes, &data, &cluster);
 
     let findings = if options.placement.is_auto() {
+        // A quick search comes first. The full one runs only if that finds no plan that fits.
         let result = advice::quick_search(&calls).or_else(|_| search(&calls, &[], &SearchBudget::default()));
         Vec::from_iter(result.err().map(|closest| advice::too_small(&calls, &closest)))
     } else {
@@ -179,7 +184,7 @@ fn run_code(run: &Validated, options: &RunOptions) -> Result<Vec<Diagnostic>> {
         return Ok(vec![]);
     }
 
-    // The other rules repeat their findings, mostly from the cache.
+    // This runs all rules again, not only the rewards' trial. `check_job` drops the findings that it has already.
     let mut sources = Sources::clone(&run.sources);
     Ok(Session::new(Scripts::Run).check(&run.graph, &run.program.folder, Extent::Head, &mut sources, &()))
 }

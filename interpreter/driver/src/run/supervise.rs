@@ -57,7 +57,11 @@ enum Kill {
 }
 
 impl Launch {
-    /// Runs the ranks to their end, and writes curves and manifest however they end. Returns the cause if the run failed.
+    /// Starts the ranks and waits for them to exit. However they end, it then records the outcome in the run directory,
+    /// and lets uploads and trackers finish.
+    ///
+    /// Returns the failure of the ranks or of the final upload, if any. An `Err` means that the ranks could not be
+    /// started.
     pub fn supervise(
         mut self,
         reporter: &mut Reporter,
@@ -80,40 +84,43 @@ impl Launch {
         let out = Path::new(&job.out);
         reporter.summary.seconds = start.elapsed().as_secs_f64();
 
-        let is_ok = ranks.succeeded() && reporter.failure.is_none();
+        let ranks_succeeded = ranks.succeeded() && reporter.failure.is_none();
         let blame = if matches!(killed, Some(Kill::Stall(_))) { Blame::OwnRank } else { ranks.blame() };
         let (status, mut cause) = match killed {
-            None if is_ok && ranks.stopped() => (Status::Stopped, None),
-            None if is_ok => (Status::Completed, None),
+            None if ranks_succeeded && ranks.stopped() => (Status::Stopped, None),
+            None if ranks_succeeded => (Status::Completed, None),
             None => (Status::Failed, Some(root_cause(job, local, &ranks))),
             Some(Kill::Stall(error)) => (Status::Failed, Some(*error)),
             Some(Kill::Interrupt) => (Status::Aborted, None),
         };
         reporter.summary.status = status;
-        let is_ok = matches!(status, Status::Completed | Status::Stopped);
+        let ended_cleanly = matches!(status, Status::Completed | Status::Stopped);
 
         if reporter.failure.is_none()
             && let Some(cause) = cause.clone()
         {
             match ranks.cause() {
                 // The process of rank 0, or of the failed rank, reports the details.
-                Some((_, Cause::Lost(..))) if local.first > 0 => reporter.notice(cause.message),
+                Some((_, Cause::Lost(..))) if !local.has_rank_zero() => reporter.notice(cause.message),
                 _ => reporter.diagnostic(cause),
             }
         }
-        if is_ok && let Some(rank) = ranks.killed().first() {
+        if ended_cleanly && let Some(rank) = ranks.killed().first() {
             reporter.notice(format!("rank {rank} did not exit after the run finished, so it was killed"));
         }
 
+        // Only the process that holds the directory's lock writes there, and only if no other run has taken it over.
         let is_owner = self.lock.as_ref().is_some_and(|lock| lock.check().is_ok());
         if is_owner && let Some(manifest) = &mut self.manifest {
-            // Imports are recorded only if the ranks became ready: otherwise no result depends on them.
+            // Move the list of Python files that the workers imported into the manifest. If the ranks never became
+            // ready, no result depends on those files, and the list is only deleted.
             if !ranks.ready() || manifest.record_inputs(job, &BTreeSet::new()).is_ok() {
                 inputs::forget_imports(out);
             }
             let is_recorded = record_outcome(manifest, reporter, ranks.stopped());
-            // The manifest comes first: with neither a state nor a finished manifest, `--continue` would begin again.
-            if is_ok
+            // A complete run needs no resume state. It is removed only once the manifest says that the run is complete:
+            // finding neither, `--continue` would start the run over.
+            if ended_cleanly
                 && ranks.complete()
                 && is_recorded
                 && let Err(error) = resume::remove_state(out)
@@ -125,33 +132,37 @@ impl Launch {
         reporter.send(super::Event::Exited(Box::new(reporter.summary.clone())));
 
         if reporter.gpu_attempt.as_ref().is_some_and(|attempt| attempt.failure.is_some()) {
-            // The launch on the CPU is the one to track and publish.
+            // The run will be launched again on the CPU. Tracking and uploading are left to that launch.
             return Ok(cause.map(|cause| Failure { cause, blame }));
         }
 
         // A second Ctrl-C skips the waits for uploads and trackers.
         let trackers = trackers.unwrap_or_else(|| self.start_trackers());
-        if let Some(mut publisher) = self.publisher.filter(|_| inbox.interrupts < 2) {
+        let may_wait = inbox.interrupts < 2;
+        if let Some(mut publisher) = self.publisher
+            && may_wait
+        {
             publisher.wait(reporter);
             if status == Status::Completed && inbox.interrupts == 0 {
                 cause = publisher.push_last_save(reporter);
             }
         }
 
-        if is_ok {
+        if ended_cleanly {
             trackers.succeed();
         }
-        if inbox.interrupts < 2 {
+        if may_wait {
             trackers.finish(reporter, inbox);
         }
         Ok(cause.map(|cause| Failure { cause, blame }))
     }
 
     fn start_trackers(&self) -> Trackers {
-        Trackers::start(if self.local.first == 0 { &self.job.trackers } else { &[] }, &self.job)
+        Trackers::start(if self.local.has_rank_zero() { &self.job.trackers } else { &[] }, &self.job)
     }
 
-    /// Relays events and handles stop requests until all ranks have exited. Starts the trackers once the device is final.
+    /// Relays events and handles stop requests until all ranks have exited. Returns the reason if it killed them for an
+    /// interrupt or a stall. It also starts the `trackers`, as soon as the run can no longer fall back to the CPU.
     fn relay(
         &mut self,
         ranks: &mut Ranks,
@@ -174,8 +185,10 @@ impl Launch {
                 Some(Message::Event(rank, event)) => {
                     heartbeat.reset();
                     ranks.record_event(rank, &event);
+                    // Only rank 0's reports of finished iterations are relayed, so other processes infer the count from
+                    // progress.
                     if let Event::Progress { iteration, .. } = *event
-                        && local.first > 0
+                        && !local.has_rank_zero()
                     {
                         reporter.finished = iteration.saturating_sub(1);
                     }
@@ -215,7 +228,8 @@ impl Launch {
             if killed.is_some() || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 ranks.kill();
             }
-            // A single rank exits by itself.
+            // Once the run is over, the remaining ranks are asked to stop, and are killed after `GRACE`. A single rank
+            // exits by itself.
             if local.ranks > 1 && deadline.is_none() && ranks.over() {
                 ranks.stop();
                 deadline = Some(Instant::now() + GRACE);
@@ -228,8 +242,11 @@ impl Launch {
 /// Whether an event is relayed as it arrives. Progress comes from rank 0 alone. Of several ranks' errors only the root cause is
 /// reported, at the end.
 fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut ShownWarnings) -> bool {
+    if !local.has_peers() {
+        return true;
+    }
+
     match event {
-        _ if local.meet.is_empty() => true,
         Event::Diagnostic(diagnostic) if diagnostic.level == Level::Error => false,
         Event::Diagnostic(diagnostic) => warned.admit(diagnostic, rank),
         Event::Recorded { .. } | Event::DeviceFault => true,
@@ -239,9 +256,10 @@ fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut Shown
 
 /// Returns the error that ended the run: a rank's own, or R402 for a rank that exited without one.
 fn root_cause(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
+    let has_other_machines = !local.on_host().is_empty();
     let (rank, cause) = match ranks.cause() {
         Some((rank, Cause::Reported(diagnostic)))
-            if local.ranks > 1 && (diagnostic.help.is_none() || !local.on_host().is_empty()) =>
+            if local.ranks > 1 && (diagnostic.help.is_none() || has_other_machines) =>
         {
             let advice = diagnostic.help.as_ref().map_or(String::new(), |help| format!("{help}\n"));
             let log = ranks.process(rank).log.display();
@@ -257,7 +275,7 @@ fn root_cause(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
         1 => "the rank".into(),
         ranks => format!("rank {rank} of {ranks}{}", local.on_host()),
     };
-    let (call, during) = ranks.place(rank);
+    let (call, during) = ranks.last_position(rank);
     let message = format!("{subject} stopped {during} {cause}");
 
     let graph = &job.graph;

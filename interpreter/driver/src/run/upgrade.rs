@@ -1,4 +1,7 @@
-//! Shipped texts that an upgrade has changed since a run stored them. The run keeps its copies.
+//! Continuing a run after an upgrade of rlhf.
+//!
+//! A new version may ship other texts of a program such as `grpo`, or of a module such as `task.sums`. That must not
+//! count as an edit by the user, so the run continues with the copies that it has stored.
 
 use std::path::Path;
 
@@ -7,7 +10,7 @@ use rlhf_lang::graph::{Graph, Reward};
 
 use crate::{Program, RunDir, shipped_data};
 
-/// A command's program with the shipped texts of an earlier run.
+/// The program of the current command, with its shipped texts replaced by the run's stored copies.
 pub(crate) struct BeforeUpgrade {
     pub program: Program,
     /// Names of the texts that have changed.
@@ -46,8 +49,8 @@ impl BeforeUpgrade {
     }
 }
 
-/// Returns a notice for each reward whose `None` counted as its `otherwise` value in the stored run, and now leaves
-/// the response unscored.
+/// Returns a notice for each reward whose result `None` has changed its meaning with the upgrade. In the stored run it
+/// stood for the reward's `otherwise` value; now it leaves the response unscored.
 pub(super) fn unscored_notices(stored: &Graph, current: &Graph) -> Vec<String> {
     let notice = |reward: &Reward| {
         let earlier = stored.rewards.iter().find(|earlier| earlier.name == reward.name && !earlier.options.is_score)?;

@@ -46,22 +46,16 @@ pub struct Validated {
     pub lock: Option<DirectoryLock>,
 }
 
-/// Validates a request. `None` if `--continue` finds nothing left to do.
+/// Decides whether a request begins a run or resumes one, and checks the program that will run. For a resumed run, it
+/// also locks the directory and applies any new length. Returns `None` if `--continue` finds nothing left to do.
 pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
     let options = &request.options;
     let policy = FaultPolicy::from_env()?;
 
-    let mut session = Session::new(match options.iterations {
-        // Rewards are tried on the training rows, which such a run never scores.
-        Some(0) => Scripts::LeaveOut,
-        _ if request.submitted.is_some() => Scripts::LeaveOut,
-        // A cluster may load for minutes, so a failed import is worth finding first.
-        _ if request.launched.is_some() => Scripts::Run,
-        _ => Scripts::BeforeRun,
-    });
-
+    let mut session = Session::new(reward_trial(request));
     let mut begin = |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
     let mut lock = None;
+    // A new run returns from within this match. For a resumed one, `length` holds the params that extend it, if any.
     let (dir, length) = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
@@ -98,6 +92,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let run = RunDir::new(dir);
     let mut earlier = StoredRun::read(&run)?;
     let mut notices = vec![];
+    // With `--continue`, the command names a program too. The stored one runs, unless the command's has secrets.
     if let Origin::New(program) = &request.origin {
         let (mut program, _) = continuation::split_changed_integers(program, &run.json(MANIFEST)?);
         if let Some(before_upgrade) = BeforeUpgrade::of(&program, &run) {
@@ -112,6 +107,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     check_extension(&earlier, options)?;
     notices.extend(earlier.extension_notice());
 
+    // A stored template whose secrets cannot be decrypted here is read from its file again.
     earlier.job.templates.retain(|_, text| !secrets::is_sealed(text));
     shipped_data::restore(&earlier.program.text, &earlier.program.folder);
     let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;
@@ -120,6 +116,20 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     }
     notices.extend_from_slice(&validated.notices);
     Ok(Some(Validated { notices, lock, ..validated }))
+}
+
+/// Decides whether the check runs the program's reward code on the first training rows.
+fn reward_trial(request: &Request) -> Scripts {
+    let only_evaluates = request.options.iterations == Some(0);
+    if only_evaluates || request.submitted.is_some() {
+        // The former never scores training rows. For a job that is being submitted, `submission` runs the trial.
+        Scripts::LeaveOut
+    } else if request.launched.is_some() {
+        // A cluster may take minutes to load the models, so a failed import is worth finding first.
+        Scripts::Run
+    } else {
+        Scripts::BeforeRun
+    }
 }
 
 /// Resumes with the program of the command, which differs from the stored one in its secrets at most.
@@ -251,6 +261,7 @@ fn check(
     }
 
     let dtype = dtype(options, device, earlier.as_ref())?;
+    // The dtype is written into the graph only if it differs from a default: the planner's or this machine's.
     let declare_dtype = |graph: &mut Graph| {
         if dtype != dtypes::planned_on(device) || dtype != dtypes::on(device) {
             dtypes::declare(graph, dtype);
@@ -267,7 +278,7 @@ fn check(
 
     let mut graph = compiled.graph;
     let mut placement = None;
-    let mut unavailable = None;
+    let mut unavailable_model = None;
     if let Some(graph) = &mut graph {
         // An extended run may be longer than its program says.
         graph.schedule = stored.map_or(graph.schedule, |job| job.graph.schedule);
@@ -287,7 +298,7 @@ fn check(
         // A resumed run keeps the models that it began with.
         if earlier.is_none() {
             let models = HubModel::all(graph, folder);
-            unavailable = models.iter().find_map(|model| model.preview(observer).err());
+            unavailable_model = models.iter().find_map(|model| model.preview(observer).err());
         }
         if let Some(job) = stored {
             models::restore_templates(graph, folder, job, observer);
@@ -297,7 +308,7 @@ fn check(
 
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),
-            // The nodes search, since they know their devices.
+            // The search runs later on the job's nodes, which know their devices. This placement is only a stand-in.
             _ if options.placement.is_auto() && request.submitted.is_some() => {
                 graph.place = None;
                 Some(Placement::widest(graph, options.placement.ranks.unwrap_or(allocation.ranks())))
@@ -305,7 +316,7 @@ fn check(
             Some(earlier) if options.placement.is_auto() && !has_errors(&diagnostics) => {
                 graph.place = None;
                 let ranks = options.placement.ranks.unwrap_or(allocation.resumed_ranks(&earlier.job));
-                allocation.remember(&earlier.job, ranks);
+                allocation.restore_cluster(&earlier.job, ranks);
                 let chosen = replan::choose(earlier, graph, &allocation, ranks, observer);
                 let (chosen, reason) = chosen.map_err(|error| error.with_sources(&sources))?;
                 notices.push(reason);
@@ -335,7 +346,7 @@ fn check(
         |diagnostic: &Diagnostic| diagnostic.code == Code::NoCheckpoint && diagnostic.level == Level::Warning;
     diagnostics.retain(|diagnostic| diagnostic.level != Level::Hint && !is_deferred(diagnostic));
     if !has_errors(&diagnostics) {
-        diagnostics.extend(unavailable.map(|model| match request.submitted {
+        diagnostics.extend(unavailable_model.map(|model| match request.submitted {
             Some(_) => submission::downgrade_to_warning(*model.diagnostic),
             None => *model.diagnostic,
         }));
@@ -355,7 +366,7 @@ fn check(
     allocation.check_ranks(placement.ranks)?;
     allocation.assign_nodes(&mut placement);
     if let Some(job) = stored {
-        allocation.remember(job, placement.ranks);
+        allocation.restore_cluster(job, placement.ranks);
         if let (Some(on), None) = (&job.on, &allocation.on) {
             notices.push(format!(
                 "the run's `--on {on}` is unreadable or describes other nodes, so they are taken to be like this \

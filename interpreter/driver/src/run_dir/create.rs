@@ -60,7 +60,8 @@ pub fn check_unused(path: &Path) -> Result<()> {
     ))
 }
 
-/// Whether a name is that of the lock, of stored objects, or of a file which [`rlhf_base::disk::put`] was writing when its process was killed.
+/// Whether a directory with this entry still counts as empty. Such entries are the files of the lock, the folder of
+/// stored Python objects, and the `.tmpXXXXXX` that [`rlhf_base::disk::put`] leaves if its process is killed.
 pub fn is_leftover(name: &OsStr) -> bool {
     let random = name.to_str().and_then(|name| name.strip_prefix(".tmp"));
     random.is_some_and(|random| random.len() == 6)
@@ -69,8 +70,8 @@ pub fn is_leftover(name: &OsStr) -> bool {
         || name == crate::replaced::FROM_PYTHON
 }
 
-/// Returns the run directory of a process other than the first, with a folder for its ranks' logs: `expected`, on the local disk
-/// if the nodes share none, or else a temporary one.
+/// Returns the directory in which a process without rank 0 keeps its ranks' logs. That is `expected`, which is created
+/// locally if the nodes share no disk. If it is unknown or cannot be created, a temporary directory takes its place.
 pub fn join(expected: Option<PathBuf>) -> Result<PathBuf> {
     let usable = expected.filter(|path| untrusted::folder(&path.join(RANKS)).is_ok());
     if let Some(path) = usable {

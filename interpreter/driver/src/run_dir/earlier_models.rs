@@ -1,4 +1,7 @@
-//! Protection of the models in a run directory from a launch that starts behind them.
+//! Keeps a launch from overwriting saved models that are further trained than its own starting point.
+//!
+//! This can happen in two ways: a run resumes from a state that is older than its models ([`keep_ahead`]), or it has no
+//! resume state and starts over ([`set_aside`]).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -14,8 +17,8 @@ use crate::{Error, Result};
 /// The logs that resuming rewinds.
 const LOGS: &[&str] = &[METRICS, SAMPLES];
 
-/// Keeps the models that are ahead of the iteration after which a run resumes, as `checkpoint-N` with the logs. Rank 0 removes that
-/// folder when it has saved iteration N again. Returns a notice for each model.
+/// Preserves each model that was saved after an iteration N later than `resumed`, by linking it and the logs into
+/// `checkpoint-N`. Rank 0 removes that folder when it has saved iteration N again. Returns a notice for each model.
 pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
     let mut notices = vec![];
     for name in folder_names(dir)?.into_iter().filter(|name| is_model(&dir.join(name)) && !name.ends_with(BASE_SUFFIX))
@@ -26,11 +29,11 @@ pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
 
         let kept = dir.join(format!("{KEPT}{iteration}"));
         untrusted::folder(&kept)?;
-        for name in LOGS.iter().chain([&&*name]) {
-            if dir.join(name).exists() && !kept.join(name).exists() {
+        for entry in LOGS.iter().chain([&name.as_str()]) {
+            if dir.join(entry).exists() && !kept.join(entry).exists() {
                 let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(dir)?;
-                disk::link_into(&dir.join(name), staging.path())?;
-                fs::rename(staging.path().join(name), kept.join(name))?;
+                disk::link_into(&dir.join(entry), staging.path())?;
+                fs::rename(staging.path().join(entry), kept.join(entry))?;
             }
         }
 
@@ -47,7 +50,8 @@ pub fn refuse_as_base(job: &Job) -> Result<()> {
     let is_moved = |path: &str| {
         let path = Path::new(path).canonicalize().ok()?;
         let inner = path.strip_prefix(Path::new(&job.out).canonicalize().ok()?).ok()?;
-        Some(inner.components().count() == 1 || inner.to_string_lossy().starts_with(KEPT))
+        let is_top_level = inner.components().count() == 1;
+        Some(is_top_level || inner.to_string_lossy().starts_with(KEPT))
     };
     match job.checkpoints.iter().chain(job.adapters.iter().flatten()).find(|path| is_moved(path) == Some(true)) {
         Some(path) => Err(Error::usage(
@@ -58,7 +62,8 @@ pub fn refuse_as_base(job: &Job) -> Result<()> {
     }
 }
 
-/// Makes room for a run that starts over. If the earlier one saved a model, its files move to `earlier-N`, which a notice says.
+/// Clears the directory for a run that starts over. If the earlier run saved a model, its files move to `earlier-N`,
+/// and the returned notice says so. Otherwise its logs, batches and evaluation rows are deleted.
 pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     let mut models = folder_names(dir)?;
     models.retain(|name| name.starts_with(KEPT) || is_model(&dir.join(name)));

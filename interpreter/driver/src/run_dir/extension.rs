@@ -1,4 +1,7 @@
 //! Extension of a run: a greater length than it began with, also after it has completed.
+//!
+//! A run's *length* is its `Schedule`: a number of iterations or of epochs. A complete run has no resume state, but an
+//! *end state*, which usually omits the weights and the optimizer state.
 
 use std::path::Path;
 use std::{fs, io};
@@ -26,6 +29,8 @@ impl StoredRun {
             return Ok(());
         }
 
+        // Epochs are converted to iterations for the comparison. If their size is unknown, that part of the test is
+        // skipped.
         let is_longer = match (before, schedule) {
             (Schedule::Iterations(old), Schedule::Iterations(new)) | (Schedule::Epochs(old), Schedule::Epochs(new)) => {
                 new > old
@@ -64,7 +69,11 @@ impl StoredRun {
         Some(table.rows().checked_div(graph.most(axis)?)?.max(1))
     }
 
-    /// The stored program with `params`, and the length that they give it.
+    /// Applies `params` to the stored program, and returns it with its new length. Refuses a param that is not the
+    /// length.
+    ///
+    /// A program may give its length param any name. So a declared param is tested by compiling the program with and
+    /// without it: it is the length if the two schedules differ, and the new one has the param's value.
     fn with_length(&self, params: &Overrides) -> Result<(Program, Schedule)> {
         let compile = |program: &Program| program.compile_graph("there is nothing to extend").map(|(graph, _)| graph);
         let is_declared = |name: &str| self.job.graph.params.iter().any(|param| param.name == name);
@@ -83,17 +92,24 @@ impl StoredRun {
                 )
             };
             let number = value.parse::<u32>().map_err(|_| refusal())? as usize;
+
+            // The run already has this value, as when a requeued job repeats its command.
+            if self.program.params.contains(param) {
+                continue;
+            }
+
             schedule = match name.as_str() {
-                // The run already has this value, as when a requeued job repeats its command.
-                _ if self.program.params.contains(param) => continue,
-                _ if is_declared(name) => {
+                declared if is_declared(declared) => {
                     let new @ (Schedule::Iterations(length) | Schedule::Epochs(length)) = compile(&program)?.schedule;
-                    let baseline = compile(&with_params_except(Some(name)))?;
-                    if baseline.params.iter().any(|p| p.name == *name && p.value.number() == Some(number as f64)) {
+                    let without_param = compile(&with_params_except(Some(name)))?;
+                    let is_unchanged =
+                        without_param.params.iter().any(|p| p.name == *name && p.value.number() == Some(number as f64));
+                    if is_unchanged {
                         continue;
                     }
-                    // `steps=0` leaves the length to `epochs`.
-                    if baseline.schedule == new || ![0, length].contains(&number) {
+                    // Zero counts too, since `steps=0` leaves the length to `epochs`.
+                    let states_length = number == length || number == 0;
+                    if without_param.schedule == new || !states_length {
                         return Err(refusal());
                     }
                     new
@@ -122,8 +138,10 @@ impl StoredRun {
         ))
     }
 
-    /// Turns the end state of a complete run into a resume state. It gets hard links to the models that it lacks, since the next
-    /// save may replace those before it replaces the state.
+    /// Turns the end state of a complete run into a resume state.
+    ///
+    /// For weights that it does not hold, an end state relies on the models in the run directory. The next save may
+    /// replace those models before it replaces the state, so they are hard-linked into the state first.
     pub(crate) fn reopen(&self) -> Result<()> {
         let state = self.dir.join(END_STATE);
         let unwritable = |error| Error::unwritable(&state, error, "extending a run needs write permission");

@@ -80,7 +80,10 @@ impl ForecastInputs {
     /// None if the file is missing or damaged.
     pub fn read(run: &RunDir) -> Option<ForecastInputs> {
         let Checksummed { json, checksum } = serde_json::from_str(&run.read(FILE).ok()?).ok()?;
-        serde_json::from_str(&json).ok().filter(|_| sha256(&json) == checksum)
+        if sha256(&json) != checksum {
+            return None;
+        }
+        serde_json::from_str(&json).ok()
     }
 }
 

@@ -1,4 +1,7 @@
 //! Checksums of a run's inputs: data, models, and the local code of rewards, environments and agents.
+//!
+//! One input can have several files, such as the shards of a checkpoint. They are hashed in order into one running
+//! SHA-256, so the digest after the last file is that of the whole input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -29,8 +32,11 @@ pub struct HashedFile {
     pub digest: String,
 }
 
-/// The inputs of a program as they are now, with the code that `earlier` runs were seen to import. `checkpoints` are the models'
-/// directories, as far as they are resolved. Inputs that are not on this machine are left out.
+/// Hashes the inputs of a program as they are now. Inputs that are not on this machine are left out.
+///
+/// `earlier` holds the inputs that were recorded before. Its code files are hashed too, since they include imported
+/// modules that the program does not name. `checkpoints` are the models' directories; a model without an entry is
+/// looked up by name.
 pub fn current<'i>(
     graph: &Graph,
     folder: &Path,
@@ -67,7 +73,9 @@ pub fn with_files<'i>(
     }
 
     for (index, model) in graph.models.iter().enumerate() {
-        if let Some(path) = model.template.as_ref().filter(|_| model.stored_template.is_none()) {
+        if model.stored_template.is_none()
+            && let Some(path) = &model.template
+        {
             add(InputKind::Template, path, Vec::from_iter(rlhf_base::files::find(folder, path)));
         }
 
@@ -119,7 +127,11 @@ fn weight_files(dir: &Path) -> BTreeSet<PathBuf> {
 fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<HashedFile>> {
     static CACHE: Mutex<BTreeMap<Vec<[u64; 5]>, Vec<HashedFile>>> = Mutex::new(BTreeMap::new());
     paths.retain(|path| path.is_file());
-    let samples = SAMPLES.checked_div(paths.len() as u64)?.max(2);
+    if paths.is_empty() {
+        return None;
+    }
+    // The files share the samples, but each is sampled at least at its beginning and its end.
+    let samples = (SAMPLES / paths.len() as u64).max(2);
 
     let stamp =
         |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.ctime() as u64, file.ctime_nsec() as u64];
@@ -138,6 +150,8 @@ fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<HashedFile>> 
     Some(cache.entry(stamps).or_insert(files).clone())
 }
 
+/// Feeds a file to `hasher`: this many evenly spaced `samples` of it, or all of it if it is small or `samples` is
+/// `None`.
 fn hash_file(path: &Path, samples: Option<u64>, hasher: &mut Sha256) -> io::Result<()> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();

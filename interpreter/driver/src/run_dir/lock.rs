@@ -1,7 +1,11 @@
-//! The lock of a run's or a sweep's directory.
+//! The lock of a run's or a sweep's directory, which has two layers.
 //!
-//! NFS shares a lock between machines only on a regular file that is open for writing. Some file systems share none, so the owner
-//! also [names itself](rlhf_base::owner) and renews a lease.
+//! The first is `flock` on the file [`LOCK`]. It is a regular file that is open for writing, since NFS shares no other
+//! lock between machines.
+//!
+//! Some file systems share no locks at all, so there is also a *lease*. The [owner](rlhf_base::owner) writes three
+//! lines into the file [`OWNER`]: a random id, its host and its pid. It renews the lease by touching that file every
+//! second, and ends it by truncating the file to the id.
 
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -73,14 +77,15 @@ impl Drop for DirectoryLock {
 /// Waits for a locked directory. A scheduler may restart a job before the killed one's ranks have exited.
 pub fn wait_for_release(dir: &Path, policy: &FaultPolicy) {
     // An owner that is cut off from its peers needs a heartbeat timeout to notice, and then saves.
-    let cut_off = policy.relaunch.map_or(Duration::ZERO, |_| 2 * policy.heartbeat_timeout);
+    let cut_off = if policy.relaunch.is_some() { 2 * policy.heartbeat_timeout } else { Duration::ZERO };
     let deadline = Instant::now() + cut_off + RELEASE_TIMEOUT;
     while dir.join(LOCK).exists() && lock_file(dir).is_err() && Instant::now() < deadline {
         thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Takes the file lock without the lease, then downgrades it to shared, so that the rank that writes there can hold it too.
+/// Takes the `flock` alone, without the lease. It locks exclusively, to prove that nobody else holds the file, and then
+/// downgrades to a shared lock, so that the rank which writes to the directory can hold it too.
 pub fn lock_file(dir: &Path) -> Result<File> {
     let file = untrusted::append(&dir.join(LOCK)).map_err(|e| unlockable(dir, e))?;
     if let Err(Errno::WOULDBLOCK) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -102,12 +107,14 @@ fn lease_holder(dir: &Path) -> Option<String> {
             return None;
         };
         let pid = Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 0)?)?;
-        if host == host_name() && test_kill_process(pid) == Err(Errno::SRCH) {
+        let is_known_dead = host == host_name() && test_kill_process(pid) == Err(Errno::SRCH);
+        if is_known_dead {
             return None;
         }
 
         let renewed = path.metadata().ok()?.modified().ok()?;
-        if *first_seen.get_or_insert(renewed) != renewed {
+        let first_renewal = *first_seen.get_or_insert(renewed);
+        if renewed != first_renewal {
             return Some(host.into());
         }
         thread::sleep(POLL_INTERVAL);

@@ -86,8 +86,9 @@ fn introduction(base: Option<&str>, program: &str, label: &str) -> String {
 /// Formats the YAML front matter, with JSON values. The hub refuses a base model or a dataset that is a local path.
 fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let on_hub = |name: &str, kind: RepoKind| {
-        let parsed = RepoId::parse(name, kind).filter(|_| files::find(folder, name).is_none());
-        parsed.map(|name| name.id)
+        let repo = RepoId::parse(name, kind)?;
+        let is_local = files::find(folder, name).is_some();
+        if is_local { None } else { Some(repo.id) }
     };
 
     let model_name = declared_name(model);
@@ -97,7 +98,9 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
         .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
     let datasets = graph.data.iter().filter(|data| data.format == DataFormat::Hf);
     let datasets = BTreeSet::from_iter(datasets.filter_map(|data| on_hub(&data.path, RepoKind::Dataset)));
-    let library = if model.name.ends_with(&model_name) { "transformers" } else { "peft" };
+    // The folder of an adapter has a suffix after the model's name.
+    let is_adapter = !model.name.ends_with(&model_name);
+    let library = if is_adapter { "peft" } else { "transformers" };
     let task = match kind {
         Some(ModelKind::Scalar { .. }) => "text-classification",
         _ if has_image_processor(&model.folder()) => "image-text-to-text",

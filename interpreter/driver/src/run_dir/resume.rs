@@ -49,12 +49,12 @@ struct State {
 }
 
 impl StoredRun {
-    /// Reads the last save of a run.
+    /// Reads the last save of a run: its resume state, or else the end state that a complete run leaves.
     pub fn read(run: &RunDir) -> Result<StoredRun> {
         let has_resume_state = || run.path.join(RESUME).exists();
         if !has_resume_state() {
             let complete = StoredRun::read_state(run, END_STATE);
-            // The first process of an extended run may have renamed the state meanwhile.
+            // Look again: a process that extends the run may have renamed the end state to a resume state meanwhile.
             if !has_resume_state() {
                 return complete;
             }
@@ -77,8 +77,8 @@ impl StoredRun {
         if state.iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
             return Err(unreadable(&state_dir, "its number of iterations or threads is out of range"));
         }
-        let is_name = |name: &String| Path::new(name).components().eq([Component::Normal(name.as_ref())]);
-        if state_dir.is_symlink() && folder == END_STATE || !state.exported_models.iter().all(is_name) {
+        let is_plain_name = |name: &String| Path::new(name).components().eq([Component::Normal(name.as_ref())]);
+        if state_dir.is_symlink() && folder == END_STATE || !state.exported_models.iter().all(is_plain_name) {
             return Err(unreadable(&state_dir, "it refers to a folder outside the run directory"));
         }
 
@@ -107,7 +107,12 @@ impl StoredRun {
 
     /// Whether a run that ends after `iterations` has nothing left to do.
     pub fn has_reached(&self, iterations: usize) -> bool {
-        iterations < self.iteration + usize::from(self.evaluated)
+        iterations < self.first_unfinished_iteration()
+    }
+
+    /// The first iteration with work left: the saved one if its evaluations have not run, and otherwise the next.
+    fn first_unfinished_iteration(&self) -> usize {
+        if self.evaluated { self.iteration + 1 } else { self.iteration }
     }
 
     /// Returns the stored placement; fails if it does not fit this graph.
@@ -124,7 +129,7 @@ impl StoredRun {
 
     /// Drops the metrics, samples and rows logged after the last save. Returns the remaining iterations and evaluations.
     pub fn rewind(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
-        eval_rows::remove_from(&self.dir, self.iteration + usize::from(self.evaluated))?;
+        eval_rows::remove_from(&self.dir, self.first_unfinished_iteration())?;
         self.trim(SAMPLES)?;
         let metrics = self.trim(METRICS)?;
         Ok(MetricsLine::steps_and_evals(metrics.lines()))
@@ -152,7 +157,8 @@ impl StoredRun {
     }
 }
 
-/// Restores the resume state's name if a save was killed between two renames, unless the run is still going.
+/// Repairs a save that was killed halfway. A save renames the old state aside, and then renames the new one into its
+/// place. If only the first step has happened, this renames the old state back, unless the run is still going.
 pub fn recover_state(dir: &Path) {
     let state = dir.join(RESUME);
     let replaced = state.with_extension(REPLACED);

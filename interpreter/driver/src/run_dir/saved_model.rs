@@ -40,6 +40,7 @@ impl SavedModel {
         };
 
         let absolute = path.canonicalize().map_err(|e| usage_error(&format!("cannot be read: {e}")))?;
+        // The run directory is at most two levels up, as from `RUN/checkpoint-best/policy`.
         let run = absolute
             .ancestors()
             .take(3)
@@ -55,6 +56,7 @@ impl SavedModel {
         }
 
         let iteration = match name.parent().and_then(Path::to_str) {
+            // A model directly in the run directory is from the last save. Any other is in a kept checkpoint.
             Some("") => RunDir::new(run).manifest().ok().and_then(|manifest| manifest.outcome?.saved_iteration),
             kept => kept.and_then(|kept| kept_iteration(run, kept)),
         };
@@ -103,6 +105,8 @@ pub fn is_model(dir: &Path) -> bool {
     [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).is_file())
 }
 
+/// Returns the iteration of a kept checkpoint: from its name for `checkpoint-30`, and from its score file for
+/// `checkpoint-best`.
 fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
     kept.strip_prefix(KEPT)?.parse().ok().or_else(|| {
         let score: serde_json::Value = RunDir::new(run).json(Path::new(kept).join(SCORE)).ok()?;

@@ -1,4 +1,7 @@
 //! The variants of a sweep: each program with every combination of its params' values, with a name and a directory.
+//!
+//! A *label* is the short form of a value in a variant's name. A *shared* param, such as `lr`, is meant for all
+//! programs of the sweep, whereas `ppo:lr` is for one.
 
 use std::path::PathBuf;
 
@@ -63,11 +66,11 @@ pub fn expand(programs: &[Program], params: &Params, seeds: usize) -> Result<Gri
             Some(Const::Text(_)) | None => (name.clone(), Const::Text(label.clone())),
             Some(value) => (name.clone(), value.clone()),
         };
-        let folders = varied.iter().map(|(name, label)| format!("{}={}", portable(name), portable(label)));
+        let folders = varied.iter().map(|(name, label)| format!("{}={}", safe_file_name(name), safe_file_name(label)));
         let variant = Variant {
             name,
             program: program.stem.clone(),
-            dir: Vec::from_iter(prefix.map(portable).into_iter().chain(folders)).join("/"),
+            dir: Vec::from_iter(prefix.map(safe_file_name).into_iter().chain(folders)).join("/"),
             values: varied.iter().map(value).collect(),
             params,
             failures: Default::default(),
@@ -84,15 +87,16 @@ pub fn expand(programs: &[Program], params: &Params, seeds: usize) -> Result<Gri
 pub fn default_dir(programs: &[&str], params: &Params) -> PathBuf {
     let program = match programs {
         [program] => program.to_string(),
-        several => portable(&several.join("-")),
+        several => safe_file_name(&several.join("-")),
     };
     let varied = params.values.iter().filter(|(_, values)| values.len() > 1);
     let mut names: Vec<String> = varied.map(|(name, _)| format!("-{name}")).collect();
     names.sort();
-    PathBuf::from("runs").join(format!("{program}-sweep{}", portable(&names.concat())))
+    PathBuf::from("runs").join(format!("{program}-sweep{}", safe_file_name(&names.concat())))
 }
 
-/// Lists the combinations of all programs, each without the params that it lacks, and the notices that say so.
+/// Lists the combinations of all programs. If there are several programs, each drops the shared params that it does not
+/// have. Also returns a notice for each param that some program has dropped, or that none takes.
 fn distribute(programs: &[Program], params: &Params, seeds: usize) -> Result<(Vec<Combination>, Vec<String>)> {
     let shared = params.values.keys().filter(|key| !key.contains(':'));
     let mut recipients: IndexMap<_, _> = shared.map(|name| (name.clone(), Recipients::default())).collect();
@@ -125,14 +129,15 @@ fn distribute(programs: &[Program], params: &Params, seeds: usize) -> Result<(Ve
         let declares =
             |combination: &Combination| combination.program.compile().params.iter().any(|param| param.name == *name);
         let is_unknown = taking.is_empty() && lacking.len() == programs.len() && !distinct.iter().any(declares);
-        if let Some(value) = params.values[name].first().filter(|_| is_unknown) {
+        if is_unknown && let Some(value) = params.values[name].first() {
             distinct.iter_mut().for_each(|combination| value.assign(name, &mut combination.program, None));
         }
     }
     Ok((distinct, recipients.iter().filter_map(|(name, recipients)| recipients.notice(name)).collect()))
 }
 
-/// `score=a,b weights=1,2` is one weighted sum in a run, and would be four variants of one reward each in a sweep.
+/// Refuses `score=a,b weights=1,2`. In a run that is one weighted sum of rewards, but a sweep would split it at the
+/// commas into four variants of one reward each.
 fn refuse_split_reward_list(programs: &[Program], params: &Params) -> Result<()> {
     let is_split = |name: &str| {
         params
@@ -149,11 +154,12 @@ fn refuse_split_reward_list(programs: &[Program], params: &Params) -> Result<()>
     Ok(())
 }
 
+/// Returns the Cartesian product of the params' values for one program.
 fn combinations(program: &Program, params: &Params, seeds: usize) -> Result<Vec<Combination>> {
     let count = count(params, seeds)?;
     let declared = program.compile();
 
-    // Each program with the index of its value of every param.
+    // `index` is read as a mixed-radix number with one digit per param, which selects that param's value.
     let mut assignments = vec![];
     for index in 0..count {
         let mut program = program.clone();
@@ -212,8 +218,10 @@ fn refuse_repeat(earlier: &[Variant], variant: &Variant) -> Result<()> {
     }
 }
 
-/// Labels the values of a param as they are written, on one line and without credentials. Absolute paths lose the folders that
-/// they share, and long values keep their ends; values that then look alike are numbered.
+/// Returns a label for each value of a param: its text on one line, without credentials.
+///
+/// Absolute paths lose their common folder, so `/models/a` and `/models/b` become `a` and `b`. A long value has its
+/// middle replaced by `…`. Labels that are then equal are numbered: `a`, `a~2`.
 fn labels(values: &[Value]) -> Vec<String> {
     let first = values.first().map_or("", |value| &value.text);
     let mut folders = first.rmatch_indices('/').map(|(at, _)| &first[..=at]);
@@ -245,7 +253,7 @@ fn labels(values: &[Value]) -> Vec<String> {
 }
 
 /// Keeps the characters that every file system and shell takes as they are. Windows drops a dot at the end of a name.
-fn portable(text: &str) -> String {
+fn safe_file_name(text: &str) -> String {
     let plain = |c: char| {
         if c.is_ascii_alphanumeric() || "+-.".contains(c) { c } else { '_' }
     };

@@ -1,6 +1,8 @@
 //! [`Sweep`]: a run for every combination of program, params and seed, one after another, with one report.
 //!
 //! Progress is read from the run directories, so a sweep can resume after a kill at any moment. `sweep.json` only names them.
+//!
+//! A *variant* is one program with one value for each param. It has one run per seed.
 
 mod devices;
 mod findings;
@@ -61,6 +63,7 @@ pub struct SweepRun {
     pub dir: PathBuf,
     /// Progress of the run.
     pub state: RunState,
+    /// Index of the variant in the sweep's record.
     #[serde(skip)]
     index: usize,
 }
@@ -291,6 +294,7 @@ impl Sweep {
                 _ => show(SweepEvent::Run(event)),
             }
         }
+        // A run that was stopped, perhaps by a signal to its ranks, stops the whole sweep.
         if started.wait()?.status != Status::Completed {
             self.interrupter.state().is_requested = true;
         }
@@ -303,6 +307,7 @@ impl Sweep {
 
     /// Refuses to run these variants if a saved or complete run has read another version of their data, models or code.
     fn refuse_changed_inputs(&self, programs: &[Program]) -> Result<()> {
+        // Maps each recorded input, with the folder of its program, to the directory of a run that has read it.
         let mut readers = BTreeMap::new();
         for run in self.runs().into_iter().filter(|run| run.state != RunState::New) {
             let read = RunDir::new(&run.dir).manifest().into_iter().flat_map(|manifest| manifest.inputs);
@@ -314,7 +319,7 @@ impl Sweep {
         }
 
         for program in programs {
-            // Programs in two folders may each have a `reward.py` of their own.
+            // A relative path such as `reward.py` means the same file only to programs in the same folder.
             let shared = readers
                 .iter()
                 .filter(|((input, folder), _)| **folder == program.folder || Path::new(&input.path).is_absolute());
@@ -340,12 +345,14 @@ impl Sweep {
 
         let mut notices = std::collections::BTreeSet::new();
         for (index, program) in self.programs.iter_mut().enumerate() {
+            // A variant takes the texts from one of its own runs. If it has none yet, any run of the same program
+            // serves.
             let has_begun = begun.iter().any(|run| run.index == index);
             let mut related =
                 begun.iter().filter(|run| run.index == index || !has_begun).map(|run| RunDir::new(&run.dir));
-            let template =
+            let stored_run =
                 related.find(|run| run.manifest().is_ok_and(|manifest| manifest.program.name == program.stem));
-            if let Some(earlier) = template.and_then(|run| run::BeforeUpgrade::of(program, &run)) {
+            if let Some(earlier) = stored_run.and_then(|run| run::BeforeUpgrade::of(program, &run)) {
                 notices.insert(earlier.notice(&self.dir));
                 *program = earlier.program;
             }

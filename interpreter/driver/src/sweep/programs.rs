@@ -55,11 +55,13 @@ pub fn params_of(program: &Program, params: &Params) -> (Params, Vec<String>) {
     (selected, shared)
 }
 
-/// Removes those of the `shared` params that a program lacks, and returns their names. Only the compiler can tell, since one
-/// param may choose a library that declares others. A program also lacks a common setting that it does not read.
+/// Removes those of the `shared` params that a program does not declare or does not read, and returns their names.
+///
+/// It finds them in the compiler's complaints about the overrides. A fixed list of names would not do, since one param
+/// may choose a library that declares further ones.
 pub fn remove_unknown(program: &mut Program, shared: &[String]) -> Vec<String> {
     let mut unknown: Vec<String> = vec![];
-    // An unknown name is an error, which may hide the other diagnostics.
+    // The error for one unknown name may hide others, so compile again until no more turn up.
     loop {
         let mut problems = program.compile().override_problems;
         problems
@@ -76,7 +78,8 @@ pub fn remove_unknown(program: &mut Program, shared: &[String]) -> Vec<String> {
     }
 }
 
-/// The programs that take a param which is meant for all, and those that lack it. The others have a value of their own.
+/// For one param that is meant for all programs, the names of the programs that take it and of those that lack it. A
+/// program with a value of its own, as from `ppo:lr`, is in neither set.
 #[derive(Default)]
 pub struct Recipients {
     pub taking: IndexSet<String>,

@@ -98,7 +98,8 @@ impl Record {
         }
 
         for variant in new_variants {
-            // The same name with other params means that a fixed param has changed. The runs there then refuse to continue.
+            // An earlier variant with this name differs in a param that is not swept. Reuse its directory, so that the
+            // sweep finds the runs there and refuses the change.
             if let Some(index) = earlier.iter().position(|old| old.name == variant.name) {
                 variant.dir = earlier.remove(index).dir;
                 continue;
@@ -187,7 +188,8 @@ impl Record {
     }
 }
 
-/// Names a run for trackers after its directory. In a sweep, the folders of the sweep and the variant come first.
+/// Returns a run's name for trackers, which is that of its directory. In a sweep it has all folders from the sweep's
+/// down: `grpo-sweep-lr lr=1e-6 seed-0`.
 pub fn run_name(run: &Path) -> String {
     let names = || run.ancestors().filter_map(Path::file_name).map(|name| name.to_string_lossy());
     let is_seed = names().next().is_some_and(|name| name.starts_with(SEED));

@@ -45,7 +45,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
     let mut summaries = vec![];
     let mut failures = vec![];
     let mut unfinished = 0;
-    let mut on_cpu = vec![];
+    let mut cpu_run_counts = vec![];
     for stored in &record.variants {
         let name = if stored.name.is_empty() { &record.program } else { &stored.name };
         let mut variant = Variant { name: name.clone(), runs: vec![] };
@@ -75,11 +75,13 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
             let mut entry = json!({ "seed": seed, "dir": stored.run_dir(seed), "status": status, "failure": failure });
             if let Some(device) = device {
                 entry["device"] = json!(device);
-                cpu_runs += usize::from(device == DeviceType::Cpu);
+                if device == DeviceType::Cpu {
+                    cpu_runs += 1;
+                }
             }
             runs.push(entry);
         }
-        on_cpu.push(cpu_runs);
+        cpu_run_counts.push(cpu_runs);
 
         let metrics = |phase| IndexMap::<_, _>::from_iter(variant.summaries(phase));
         let mut summary = json!({
@@ -103,7 +105,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
     let total = variants.len() * record.seeds.len();
     let counts = [(failed, "failed"), (unfinished, "not finished")].into_iter().filter(|(count, _)| *count > 0);
     let counts = counts.map(|(count, reason)| format!("Left out, {reason}: {count} of {total} runs."));
-    let notices = record.notices.into_iter().chain(mixed_devices(&variants, &on_cpu));
+    let notices = record.notices.into_iter().chain(mixed_devices(&variants, &cpu_run_counts));
     Ok(SweepReport {
         summary: json!({ "format_version": FORMAT_VERSION, "program": record.program, "variants": summaries }),
         results: Sweep {
@@ -134,9 +136,9 @@ impl SweepReport {
     }
 }
 
-/// Returns a warning if only some complete runs have used the CPU. `on_cpu` counts those of each variant.
-fn mixed_devices(variants: &[Variant], on_cpu: &[usize]) -> Option<String> {
-    let counts = || variants.iter().zip(on_cpu.iter().copied());
+/// Returns a warning if only some complete runs have used the CPU. `cpu_run_counts` counts those of each variant.
+fn mixed_devices(variants: &[Variant], cpu_run_counts: &[usize]) -> Option<String> {
+    let counts = || variants.iter().zip(cpu_run_counts.iter().copied());
     let has_gpu_runs = counts().any(|(variant, count)| count < variant.runs.len());
     let describe = |(variant, count): (&Variant, usize)| match variant.runs.len() {
         runs if runs == count => format!("`{}`", variant.name),

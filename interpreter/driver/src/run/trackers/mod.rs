@@ -32,7 +32,10 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Returns a run's trackers: the named ones, else those of its earlier launch.
 pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
-    let names = earlier.filter(|_| named.is_empty()).map_or(named, |job| &job.trackers);
+    let names = match earlier {
+        Some(job) if named.is_empty() => job.trackers.as_slice(),
+        _ => named,
+    };
     let names: BTreeSet<&String> = names.iter().filter(|name| TRACKERS.contains(&name.as_str())).collect();
     names.into_iter().cloned().collect()
 }
@@ -90,6 +93,7 @@ impl Trackers {
 
     /// Waits up to [`PATIENCE`] for the trackers to flush, unless an interrupt comes.
     pub fn finish(mut self, reporter: &Reporter, inbox: &mut Inbox) {
+        // Dropping the senders closes the trackers' standard input, which tells them that the run is over.
         self.inputs.clear();
 
         let deadline = Instant::now() + PATIENCE;
@@ -166,6 +170,8 @@ fn tracker_settings(tracker: &str, job: &Job) -> Value {
     })
 }
 
+/// Lists the names of the metrics that training iterations log. An evaluation's metric of the same name would be
+/// ambiguous.
 fn logged_by_step(graph: &Graph) -> Vec<&str> {
     let of_training = graph.dag.order().flat_map(|id| match &graph.dag.node(id).kind {
         NodeKind::Train(train) => &train.metrics[..],
