@@ -205,7 +205,7 @@ impl Panels {
 fn floats(tensor: &Tensor) -> &[f32] {
     match Elements::of(tensor) {
         Ok(Elements::F32(floats)) => floats,
-        other => panic!("panels are f32 on the CPU: {other:?}"),
+        other => panic!("expected panels in f32 on the CPU, found {other:?}"),
     }
 }
 

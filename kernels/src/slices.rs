@@ -127,11 +127,11 @@ pub(crate) fn map_chunks<const I: usize, const O: usize>(
         // SAFETY: each row is in one chunk, and nothing writes the inputs.
         unsafe {
             let inputs = sources.map(|(x, width)| {
-                let buffer = widened.next().expect("a buffer per input");
+                let buffer = widened.next().expect("an input has no buffer");
                 x.in_f32(first * width, count * width, buffer)
             });
             let outputs = targets.map(|(y, width, is_read)| {
-                let buffer = buffers.next().expect("a buffer per output");
+                let buffer = buffers.next().expect("an output has no buffer");
                 if let Reals::F32(y) = y {
                     return y.slice(first * width, count * width);
                 }

@@ -145,7 +145,7 @@ impl Group for SingleGroup {
 
     fn send(&self, _: &Tensor, to: usize) -> Result<Sending> {
         check::peer(to, 0, &self.member)?;
-        unreachable!("a group of one has no peers")
+        unreachable!("a peer was accepted in a group of one")
     }
 
     fn receive(&self, _: &Tensor, from: usize) -> Result<()> {

@@ -68,7 +68,7 @@ pub fn act_and_mul(
     out: Out<Real>,
 ) -> Result<(), KernelError> {
     let rows = out.len().checked_div(width).unwrap_or(0);
-    out.expect_len(rows * width, "outputs: whole rows")?;
+    out.expect_len(rows * width, "outputs (a whole number of rows)")?;
     x.expect_len(2 * rows * width, "elements of gate and up")?;
 
     let arguments = GatedArguments {

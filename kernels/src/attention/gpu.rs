@@ -209,15 +209,19 @@ impl KvTensors {
             let span = Span::<Real>::of(tensor)?;
             span.expect_len(tensors[0][0].numel(), "elements of a layer")?;
             if span.kind() != self.kind {
-                return Err(KernelError::invalid(format!("a cache of {:?} has {:?}", self.kind, span.kind())));
+                return Err(KernelError::invalid(format!(
+                    "expected a KV cache in {:?}, found {:?}",
+                    self.kind,
+                    span.kind()
+                )));
             }
             if !span.start().is_multiple_of(ALIGNMENT) {
-                return Err(KernelError::invalid(format!("a cache must be aligned to {ALIGNMENT} bytes")));
+                return Err(KernelError::invalid(format!("the KV cache is not aligned to {ALIGNMENT} bytes")));
             }
             addresses.push(span.start() as i64);
         }
         if !tensors.is_empty() && tensors.len() != self.count {
-            return Err(KernelError::invalid(format!("{} layers are not {}", tensors.len(), self.count)));
+            return Err(KernelError::invalid(format!("expected {} cache layers, found {}", self.count, tensors.len())));
         }
 
         addresses.resize(2 * self.count, 0);
@@ -260,10 +264,11 @@ impl KvTensors {
 
 impl KvLayer<'_> {
     /// Fails unless keys and values each have at least `len` elements.
+    #[track_caller]
     pub(crate) fn expect_len(&self, len: usize) -> Result<(), KernelError> {
         match self.cache.tensors.get(self.index) {
             Some([keys, _]) if keys.numel() >= len => Ok(()),
-            _ => Err(KernelError::invalid(format!("layer {} has no cache of {len} elements", self.index))),
+            _ => Err(KernelError::invalid(format!("the cache of layer {} has under {len} elements", self.index))),
         }
     }
 
@@ -307,7 +312,7 @@ impl AttentionPlan {
     /// not, [`scratch`](Self::scratch) may have grown.
     pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<bool, KernelError> {
         if places.len() > self.rows {
-            return Err(KernelError::invalid(format!("{} places for {} rows", places.len(), self.rows)));
+            return Err(KernelError::invalid(format!("{} tokens exceed the {} rows", places.len(), self.rows)));
         }
 
         let mut splits = Splits { slots, entries: vec![], parts: 0 };
@@ -401,7 +406,7 @@ impl AttentionPlan {
         let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
         scratch.expect_len(self.scratch(), "scratch elements")?;
         if !(scratch.start() | queries.start()).is_multiple_of(ALIGNMENT) {
-            return Err(KernelError::invalid(format!("scratch and queries must be aligned to {ALIGNMENT} bytes")));
+            return Err(KernelError::invalid(format!("scratch or queries are not aligned to {ALIGNMENT} bytes")));
         }
         layer.expect_len(self.cache_len)?;
         queries.expect_len(self.rows * heads * dim, "elements of queries")?;

@@ -75,7 +75,7 @@ impl KvCache {
         self.reserve(to, positions);
         for position in (0..positions).step_by(PAGE) {
             let pages = [from, to].map(|slot| self.table.page(slot, position));
-            let [from, to] = self.pages.get_disjoint_mut(pages).expect("slots share no page");
+            let [from, to] = self.pages.get_disjoint_mut(pages).expect("two slots share a page");
             to.copy_from_slice(from);
         }
     }

@@ -105,9 +105,9 @@ pub fn store(
 ) {
     let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
-    assert_eq!(qkv.rows(), places.len(), "a row for each place");
-    assert_eq!(qkv.features(), width + 2 * kv_heads * dim, "queries, keys and values");
-    assert!(rotary.is_none_or(|rotary| rotary.dim() <= dim), "elements of a head");
+    assert_eq!(qkv.rows(), places.len(), "the numbers of rows and of tokens differ");
+    assert_eq!(qkv.features(), width + 2 * kv_heads * dim, "the QKV projection has the wrong width");
+    assert!(rotary.is_none_or(|rotary| rotary.dim() <= dim), "the rotary dimension exceeds the head size");
 
     queries.resize(places.len() * width, 0.0);
     let queries = SharedSlice::new(queries);
@@ -161,8 +161,8 @@ pub fn attend(
     let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
     let group_size = cache.shape.group_size();
-    assert_eq!(queries.len(), places.len() * width, "queries of each place");
-    assert_eq!(out.features(), width, "the output's features");
+    assert_eq!(queries.len(), places.len() * width, "the queries have the wrong length");
+    assert_eq!(out.features(), width, "the output has the wrong width");
 
     out.resize(places.len());
     let floats = SharedSlice::new(out.floats_mut());

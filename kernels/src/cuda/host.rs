@@ -38,7 +38,7 @@ impl Machine for Host {
         match code {
             0 => Ok(()),
             1 => Err(KernelError::invalid(format!("there is no kernel {}", kernel.name))),
-            2 => Err(KernelError::invalid(format!("{} has other threads or arguments", kernel.name))),
+            2 => Err(KernelError::invalid(format!("{} got the wrong block size or argument size", kernel.name))),
             4 => Err(KernelError::invalid(format!(
                 "{} has a misaligned address or too little shared memory",
                 kernel.name

@@ -163,6 +163,7 @@ impl<T> Span<'_, T> {
     }
 
     /// Fails unless the span has `len` elements; `what` names them in the error.
+    #[track_caller]
     pub(crate) fn expect_len(&self, len: usize, what: &str) -> Result<(), KernelError> {
         if self.len == len {
             Ok(())
@@ -182,7 +183,7 @@ impl Span<'_, Real> {
 pub(crate) fn kind_code(kind: Kind) -> u64 {
     let kinds = [Kind::Float, Kind::BFloat16, Kind::Half];
     let code = kinds.iter().position(|real| *real == kind);
-    code.expect("reals have one of these kinds") as u64
+    code.expect("the dtype is not f32, bf16 or f16") as u64
 }
 
 impl<'a, T> std::ops::Deref for Out<'a, T> {

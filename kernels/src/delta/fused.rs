@@ -111,7 +111,7 @@ impl Fused {
         device: Device,
     ) -> Result<Fused, KernelError> {
         if !shape.fits_fused_kernels() {
-            return Err(KernelError::invalid(format!("{shape:?} is not for these kernels")));
+            return Err(KernelError::invalid(format!("the fused DeltaNet kernels do not support {shape:?}")));
         }
 
         let is_narrow = shape.key_dim.max(shape.value_dim) <= NARROW.dim;

@@ -185,7 +185,9 @@ impl States {
         let shape = &self.shape;
         let rows = table.0.size()[0] as usize;
         if layer >= self.layers || shape.key_dim.max(shape.value_dim) > States::WIDEST {
-            return Err(KernelError::invalid(format!("layer {layer} of {shape:?} is not for this kernel")));
+            return Err(KernelError::invalid(format!(
+                "layer {layer} has no state, or the heads of {shape:?} are too large"
+            )));
         }
         if !FastPath::RecurrentDelta.is_enabled() {
             let states = self.of_slot.values();

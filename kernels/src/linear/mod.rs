@@ -131,9 +131,9 @@ impl Extent {
 }
 
 fn assert_shapes(x: &Panels, w: &Matrix) {
-    assert_eq!(x.features(), w.columns, "the input's features");
-    assert_eq!(w.elements.len(), w.rows * w.columns, "the weight's elements");
-    assert!(w.columns > 0, "a layer without inputs");
+    assert_eq!(x.features(), w.columns, "the input has the wrong width");
+    assert_eq!(w.elements.len(), w.rows * w.columns, "the weight's length does not match its shape");
+    assert!(w.columns > 0, "the layer has no inputs");
 }
 
 /// A linear layer: weight, optional bias and optional LoRA adapter.
@@ -195,7 +195,7 @@ fn project_with(x: &Panels, layer: &Linear, y: &mut Panels, epilogue: impl Fn(&E
     let features = layer.weight.rows;
     let mut lora_hidden = Panels::default();
     y.resize(x.rows());
-    assert_eq!(features, y.features(), "the output's features");
+    assert_eq!(features, y.features(), "the output has the wrong width");
 
     let y = SharedSlice::new(y.data_mut());
     let outputs = layer.outputs(x, &mut lora_hidden);
@@ -213,7 +213,7 @@ fn project_with(x: &Panels, layer: &Linear, y: &mut Panels, epilogue: impl Fn(&E
 pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
     let features = layer.weight.rows;
     let mut lora_hidden = Panels::default();
-    assert_eq!((y.rows(), y.features()), (x.rows(), features), "the output");
+    assert_eq!((y.rows(), y.features()), (x.rows(), features), "the output has the wrong shape");
 
     let y = SharedSlice::new(y.data_mut());
     let outputs = layer.outputs(x, &mut lora_hidden);
@@ -232,7 +232,7 @@ pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Pan
 
 /// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.
 pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: &mut Panels) {
-    assert_eq!(up.weight.rows, y.features(), "the output's features");
+    assert_eq!(up.weight.rows, y.features(), "the output has the wrong width");
     let mut lora_hidden = Panels::default();
     let up = up.outputs(x, &mut lora_hidden);
     project_with(x, gate, y, |extent, block| {
@@ -247,7 +247,7 @@ pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: 
 /// The LM head: `y[r] = x[r] Wᵀ`, row-major `[rows, vocabulary]`.
 pub fn logits(x: &Panels, w: &Matrix, y: &mut [f32]) {
     let vocabulary = w.rows;
-    assert_eq!(y.len(), x.rows() * vocabulary, "the logits");
+    assert_eq!(y.len(), x.rows() * vocabulary, "the logits have the wrong length");
 
     let y = SharedSlice::new(y);
     let product = Product::new(x, *w);

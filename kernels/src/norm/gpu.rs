@@ -147,7 +147,7 @@ impl<'a> Norm<'a> {
     ) -> Result<(), KernelError> {
         let width = self.weight.len();
         let rows = x.len().checked_div(width).unwrap_or(0);
-        x.expect_len(rows * width, "inputs: whole rows")?;
+        x.expect_len(rows * width, "inputs (a whole number of rows)")?;
         y.expect_len(rows * width, "outputs")?;
         if let Some(bias) = &self.bias {
             bias.expect_len(width, "biases")?;

@@ -5,7 +5,7 @@ use crate::panel::{LANES, Lanes, Panels};
 /// Normalises every row of `x` into `y`; `weight` and `bias` are `[features]`.
 pub fn layer_norm(x: &Panels, weight: &[f32], bias: &[f32], eps: f32, y: &mut Panels) {
     let features = x.features();
-    assert_eq!((weight.len(), bias.len(), y.features()), (features, features, features), "the norm's features");
+    assert_eq!((weight.len(), bias.len(), y.features()), (features, features, features), "the widths differ");
     y.resize(x.rows());
     for p in 0..x.panels() {
         normalise_panel(x.panel(p), weight, bias, eps, y.panel_mut(p));

@@ -10,7 +10,7 @@ const MIN_PARALLEL_PANELS: usize = 8;
 /// Normalises every row of `x` into `y`; `weight` is `[features]`.
 pub fn rms_norm(x: &Panels, weight: &[f32], eps: f32, y: &mut Panels) {
     let features = x.features();
-    assert_eq!((weight.len(), y.features()), (features, features), "the norm's features");
+    assert_eq!((weight.len(), y.features()), (features, features), "the weight or the output has the wrong width");
     y.resize(x.rows());
 
     if x.panels() < MIN_PARALLEL_PANELS {
@@ -31,7 +31,7 @@ pub fn rms_norm(x: &Panels, weight: &[f32], eps: f32, y: &mut Panels) {
 /// QK norm: normalises `heads` heads of `weight.len()` features in place, each by itself, from feature `first` on.
 pub fn rms_norm_heads(x: &mut Panels, first: usize, heads: usize, weight: &[f32], eps: f32) {
     let dim = weight.len();
-    assert!(first + heads * dim <= x.features(), "the heads' features");
+    assert!(first + heads * dim <= x.features(), "the heads end beyond the row");
 
     let mut head = vec![Lanes::ZERO; dim];
     for p in 0..x.panels() {

@@ -46,7 +46,7 @@ impl<'a, E: WeightElement> Operand<'a, E> {
             return unsafe { self.pack_avx512::<TERMS, N>(rows, terms, buffer) };
         }
 
-        assert_eq!(TERMS, 1, "only AVX-512 multiplies pairs");
+        assert_eq!(TERMS, 1, "pairs of bf16 were requested without AVX-512");
         if self.depth_stride == 1 {
             self.pack_rows(rows, terms, buffer);
         } else {

@@ -126,7 +126,7 @@ impl QkNormRope<'_> {
             || (self.heads[0] + self.heads[1]) * dim > pitch
         {
             return Err(KernelError::invalid(format!(
-                "no fused QK norm for {:?} heads of {dim} in rows of {pitch}",
+                "the fused QK norm does not support {:?} heads of {dim} in rows of {pitch}",
                 self.heads
             )));
         }

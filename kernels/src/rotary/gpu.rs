@@ -126,7 +126,9 @@ impl SlotMapping {
             let slot = place.own.slot;
             let len = place.own.len;
             slots.check(slot, len + later_steps)?;
-            let position = len.checked_sub(1).ok_or_else(|| KernelError::invalid("a row ends its own span"))?;
+            let Some(position) = len.checked_sub(1) else {
+                return Err(KernelError::invalid(format!("the span of a new token in slot {slot} is empty")));
+            };
             let first = slots.element(slot, 0, position);
             let next_head = slots.element(slot, 1, position);
 
@@ -140,7 +142,7 @@ impl SlotMapping {
         }
 
         if places.len() > self.rows {
-            return Err(KernelError::invalid(format!("{} places for {} rows", places.len(), self.rows)));
+            return Err(KernelError::invalid(format!("{} tokens exceed the {} rows", places.len(), self.rows)));
         }
         entries.resize(1 + PLACE_FIELDS * self.rows, 0);
         self.table.refill(&entries)?;
@@ -160,14 +162,15 @@ impl SlotMapping {
         let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
         let total_heads = heads + 2 * kv_heads;
         input.qkv.expect_len(self.rows * total_heads * dim, "elements of queries, keys and values")?;
-        output.queries.expect_len(self.rows * heads * dim, "places for queries")?;
+        output.queries.expect_len(self.rows * heads * dim, "elements of queries")?;
         output.layer.expect_len(self.cache_len)?;
         let rotary_dim = input.angles.map_or(0, |angles| angles.dim);
         if let Some(angles) = &input.angles {
             let table_len = angles.table.len();
             if table_len < self.positions * rotary_dim || rotary_dim > dim {
                 return Err(KernelError::invalid(format!(
-                    "{table_len} angles of heads of {dim} are not those of {} positions",
+                    "a RoPE table of {table_len} elements, {rotary_dim} per position, does not fit {} positions \
+                     and a head size of {dim}",
                     self.positions
                 )));
             }

@@ -140,10 +140,10 @@ impl Requests {
         tokens: Out<i64>,
         history: History,
     ) -> Result<(), KernelError> {
-        tokens.expect_len(self.count, "places for tokens")?;
+        tokens.expect_len(self.count, "output tokens")?;
         let history_len = self.steps * self.count;
-        history.tokens.expect_len(history_len, "places for the tokens of all steps")?;
-        history.logps.expect_len(history_len, "places for log-probabilities")?;
+        history.tokens.expect_len(history_len, "tokens in the history")?;
+        history.logps.expect_len(history_len, "log-probabilities in the history")?;
         if input.vocabulary > 1 << 30 || input.logits.len() < self.rows * input.vocabulary {
             return Err(KernelError::invalid(format!(
                 "{} logits are not {} rows of {}",

@@ -30,7 +30,7 @@ pub(super) fn move_tiles(
     to_tiles: &[Tile],
 ) -> Result<(), KernelError> {
     let Device::Cuda(ordinal) = from.device() else {
-        return Err(KernelError::invalid(format!("tiles are not moved on {:?}", from.device())));
+        return Err(KernelError::invalid(format!("expected tiles on a GPU, found them on {:?}", from.device())));
     };
 
     let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };

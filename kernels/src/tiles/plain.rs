@@ -25,7 +25,7 @@ pub(super) fn move_tiles(
         let mut copied = 0;
         while copied < dense.size()[0] {
             if rest.numel() == 0 {
-                rest = sources.next().expect("both sides are equally long");
+                rest = sources.next().expect("the source tiles end before the target tiles");
             }
             let len = rest.size()[0].min(dense.size()[0] - copied);
             dense.narrow(0, copied, len).copy_(&rest.narrow(0, 0, len));

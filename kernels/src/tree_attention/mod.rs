@@ -67,7 +67,7 @@ impl TreeAttention {
     pub fn new(shape: AttentionShape, rule: ScoreConfig, branches: &[Branch]) -> TreeAttention {
         let first = branches.first().map_or(0, |branch| branch.tokens.start);
         let end = branches.iter().fold(first, |end, branch| {
-            assert_eq!(branch.tokens.start, end, "every token is in one branch");
+            assert_eq!(branch.tokens.start, end, "a branch does not start where the previous one ends");
             branch.tokens.end
         });
         TreeAttention { shape, rule, branches: branches.to_vec(), first, tokens: end - first }

@@ -220,7 +220,7 @@ fn block_of(flat: &Tensor, number: usize, len: usize) -> Tensor {
 
 /// Reduces tensors in order. Half precision accumulates in f32 and is rounded once, at the end.
 fn combine(mut tensors: impl Iterator<Item = Tensor>, how: Combine) -> Tensor {
-    let first = tensors.next().expect("a group has members");
+    let first = tensors.next().expect("there are no tensors to reduce");
     let accumulator_kind = match first.kind() {
         Kind::Half | Kind::BFloat16 => Kind::Float,
         kind => kind,

@@ -85,7 +85,7 @@ impl Link {
         if !is_capturing(&stream)? {
             Ok(stream)
         } else {
-            Err(CommError::invalid("a message cannot be part of a CUDA graph"))
+            Err(CommError::invalid("a send or receive was issued during CUDA graph capture"))
         }
     }
 
