@@ -39,9 +39,11 @@ pub(crate) fn written(shape: &[i64], kind: Kind, write: impl FnOnce(&mut [f32]))
 
 /// `to_kind` of a contiguous tensor. Between f32 and bf16 it uses the kernels' threads, which saves waking libtorch's.
 fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
-    let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind) else {
+    let is_between_f32_and_bf16 =
+        matches!((tensor.kind(), kind), (Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float));
+    if !is_between_f32_and_bf16 {
         return tensor.to_kind(kind);
-    };
+    }
 
     let out = Tensor::empty(tensor.size(), (kind, Device::Cpu));
     let from = Reals::of(tensor);
@@ -98,11 +100,15 @@ pub(crate) fn map_rows<const I: usize, const O: usize>(
 
 /// [`map_rows`] on chunks of rows, sized by [`rows_per_chunk`] of the first output's width. `work` gets the index of the chunk's
 /// first row and its number of rows.
+///
+/// A contiguous f32 matrix is accessed in place. A chunk of a bf16 matrix goes through an f32 buffer, which for an
+/// output is rounded back after `work`.
 pub(crate) fn map_chunks<const I: usize, const O: usize>(
     inputs: [&Tensor; I],
     outputs: [Output; O],
     work: impl Fn(usize, usize, [&[f32]; I], [&mut [f32]; O]) + Sync,
 ) {
+    // For each output: a contiguous tensor to work on, the caller's tensor, and whether its old values are read.
     let outputs = outputs.map(|output| match output {
         Output::Fresh(tensor) => (tensor.contiguous(), tensor, false),
         Output::InPlace(tensor) => (tensor.contiguous(), tensor, true),

@@ -30,7 +30,10 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
     Ok(())
 }
 
-/// Checks the arguments of an all-to-all on group rank `own_rank`, and returns the rows to send to each member and those to receive.
+/// Checks the arguments of an all-to-all on group rank `own_rank`.
+///
+/// `sides` has the tensor to send and then the tensor to receive into, each with its number of rows per member. Returns
+/// both tensors split into one view per member.
 pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own_rank: usize, members: usize) -> Result<[Vec<Tensor>; 2]> {
     for (tensor, rows) in sides {
         contiguous(tensor)?;

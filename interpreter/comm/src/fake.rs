@@ -36,7 +36,8 @@ struct FakeGroup {
     group_rank: usize,
     members: Vec<usize>,
     unreceived: Unreceived,
-    /// The latest messages, at most one per member; older ones count as received. `None` for groups whose receivers may lag.
+    /// The most recent sends, at most as many as the group has members. An older send counts as received, as in a
+    /// pipeline whose next stage keeps pace. `None` in dedicated and checkpoint groups, which have no such limit.
     latest: Option<Mutex<VecDeque<Message>>>,
 }
 
@@ -130,7 +131,8 @@ impl Group for FakeGroup {
         self.wait_for_peers(part)?;
         check::parts(part, whole, self.members.len())?;
 
-        if part.device() != Device::Cpu || (part.dim() < 2 && !part.is_floating_point()) {
+        let varies_by_member = part.device() == Device::Cpu && (part.dim() >= 2 || part.is_floating_point());
+        if !varies_by_member {
             repeat(part, whole);
             return Ok(());
         }
@@ -138,7 +140,8 @@ impl Group for FakeGroup {
         let rows = part.detach().atleast_1d();
         let len = part.numel() as i64;
         for member in 0..self.members.len() as i64 {
-            // Replicas are a power of two apart, which alone would give few distinct rotations.
+            // The ranks of replicas are a power of two apart, so rotating by the distance alone would give many of them
+            // the same rows. Adding a third of the distance breaks that pattern.
             let distance = member - self.group_rank as i64;
             let rotated = rows.roll([distance + distance / 3], [0]);
             copy(&rotated, &whole.view(-1).narrow(0, member * len, len));

@@ -27,6 +27,7 @@ impl MemberRows<'_> {
         check::contiguous(self.tensor)?;
 
         let shape = self.tensor.size();
+        // The ranges are ascending, disjoint and within the tensor if 0, start₀, end₀, start₁, …, rows is sorted.
         let bounds = self.ranges.iter().flat_map(|range| [range.start, range.end]);
         let is_within = |rows: &i64| [0].into_iter().chain(bounds).chain([*rows]).is_sorted();
         if self.ranges.len() != members || !shape.first().is_some_and(is_within) {

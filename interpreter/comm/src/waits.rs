@@ -44,7 +44,8 @@ impl Wait {
     pub(crate) fn begin() -> Wait {
         WAITS.with_borrow_mut(|waits| {
             waits.depth += 1;
-            if let (1, Some(timer)) = (waits.depth, &mut waits.on_gpu) {
+            let is_outermost = waits.depth == 1;
+            if is_outermost && let Some(timer) = &mut waits.on_gpu {
                 timer.begin();
             }
         });
@@ -56,10 +57,12 @@ impl Drop for Wait {
     fn drop(&mut self) {
         WAITS.with_borrow_mut(|waits| {
             waits.depth -= 1;
-            match (waits.depth, &mut waits.on_gpu) {
-                (0, Some(timer)) => timer.end(self.0.elapsed()),
-                (0, None) => waits.on_host += self.0.elapsed(),
-                _ => {}
+            let is_outermost = waits.depth == 0;
+            if is_outermost {
+                match &mut waits.on_gpu {
+                    Some(timer) => timer.end(self.0.elapsed()),
+                    None => waits.on_host += self.0.elapsed(),
+                }
             }
         });
     }

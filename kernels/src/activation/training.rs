@@ -1,4 +1,6 @@
 //! SwiGLU, GeGLU and plain activations on tensors, forward and backward. A row holds its gate half, then its up half.
+//!
+//! `wide` is the activation's input: `[rows, 2 · width]` with a gate, and `[rows, width]` without.
 
 use rlhf_checkpoint::config::Gate;
 use tch::Tensor;
@@ -109,6 +111,7 @@ fn forward_body<const FMA: bool>(f: Activation, wide: &[f32], out: &mut [f32]) {
             }
         }
     }
+    // Without a gate, `up` is empty and this does nothing.
     out.iter_mut().zip(up).for_each(|(y, up)| *y *= up);
 }
 

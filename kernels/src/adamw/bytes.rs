@@ -1,17 +1,23 @@
 //! 8-bit AdamW: both moments quantised to one byte each.
 //!
-//! There is no block-wise scale, since an element's neighbours depend on the sharding. The second moment has nine of the sixteen
-//! bits: six levels per octave from 2⁻⁷⁰ to 2¹⁵. The first is stored divided by the root of the second, with a sign and four levels
-//! per octave from 2⁻¹¹ to 2⁵. A step changes a moment by less than a level, so rounding is dithered, by the step count alone.
+//! Values are rounded to fixed, roughly logarithmic *levels*. There is no scale per block, since an element's
+//! neighbours depend on the sharding.
 //!
-//! Rounding noise stays in the second moment for about a thousand steps, and the update divides by its root. With only
-//! eight bits for it, updates would be 5 % too large.
+//! The second moment v takes nine of the sixteen bits: six levels per factor of two, from 2⁻⁷⁰ to 2¹⁵. Rounding noise
+//! stays in v for about a thousand steps, and with only eight bits, updates would be 5 % too large.
+//!
+//! The first moment m is stored as the *ratio* m / √v, with a sign and six bits: four levels per factor of two, from
+//! 2⁻¹¹ to 2⁵.
+//!
+//! A step changes a moment by less than a level, and rounding to the nearest would lose that change. So rounding is
+//! dithered, with an offset that depends only on the step count.
 
 use tch::{Device, Tensor};
 
 use crate::slices::{AsF32, slice, slice_mut};
 
-// The bits of a positive f32 grow with its logarithm, and within an octave in proportion to it.
+// Read as an integer, a positive f32 grows by 2²³ each time that it doubles. So level n is the f32 with the bits
+// `LEAST + n · STEP`. 127 is the exponent's bias.
 const RATIO_LEAST: u32 = (127 - 11) << 23;
 const RATIO_STEP: u32 = 1 << 21;
 const SECOND_LEAST: u32 = (127 - 70) << 23;
@@ -43,14 +49,18 @@ fn map_pairs<A: Copy, B: tch::kind::Element + Copy>([a, b]: [&[A]; 2], map: impl
 pub(super) struct Dither([u32; 2]);
 
 impl Dither {
-    /// Multiples of √2 and of the golden ratio cover a level evenly after any number of steps.
+    /// The offsets for step `count`. They are the fractional parts of multiples of √2 and of the golden ratio, which
+    /// spread evenly between two levels over any number of steps.
     pub(super) fn of_step(count: i32) -> Dither {
         let part = |ratio: f64, step: u32| ((f64::from(count) * ratio).fract() * f64::from(step)) as u32;
         Dither([part(2f64.sqrt(), RATIO_STEP), part((5f64.sqrt() + 1.0) / 2.0, SECOND_STEP)])
     }
 }
 
-/// The first byte has the sign, the lowest bit of the second moment's level, and the ratio's level.
+/// Decodes both moments of one weight.
+///
+/// In the first byte, bit 7 is the ratio's sign, bit 6 is the lowest bit of the second moment's level, and bits 0 to 5
+/// are the ratio's level. The second byte has the upper eight bits of the second moment's level.
 #[inline(always)]
 pub(super) fn decode(codes: [u8; 2]) -> [f32; 2] {
     let [first, second] = codes.map(u32::from);

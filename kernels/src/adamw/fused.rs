@@ -78,7 +78,7 @@ impl Variant {
                     first: Out::of(first)?,
                     second: Out::of(second)?,
                 };
-                // A copy from the host would wait for the GPU.
+                // Fill the scalar on the GPU: copying it from the host would wait for the queued work.
                 let squares = Tensor::full([1], norm * norm, (Kind::Double, gradient.device()));
                 let squares = Span::of(&squares)?;
                 let gradient = Span::of(gradient)?;
@@ -100,6 +100,7 @@ impl Variant {
             }
         }
 
+        // The arms that returned above have written the low-precision copy in the same pass.
         if let Some(rounded) = rounded {
             rounded.copy_(weights);
         }
@@ -116,7 +117,10 @@ impl AdamW {
             let [weights, first, second] = &mut host;
             let gradient = gradient.to_device(Device::Cpu);
             self.rates(count).sweep_bytes(scale, &gradient, weights, [first, second]);
-            return state.iter_mut().zip(&host).for_each(|(to, t)| to.copy_(t));
+            for (tensor, updated) in state.iter_mut().zip(&host) {
+                tensor.copy_(updated);
+            }
+            return;
         }
 
         let [mut weights, mut first, mut second] = state;
@@ -171,6 +175,7 @@ fn sweep<M: Element + Copy + Send>(
         let [first, second] = moments.map(|moment| unsafe { moment.slice(start, len) });
         let gradient = &gradient[start..][..len];
 
+        // Both iterators yield the same ranges. The second is there only to prefetch the moments.
         let floats = streamed([gradient.as_ptr(), weights.as_ptr()], len);
         for (run, _) in floats.zip(streamed([first.as_ptr(), second.as_ptr()], len)) {
             let moments = first[run.clone()].iter_mut().zip(&mut second[run.clone()]);

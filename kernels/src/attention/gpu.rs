@@ -1,4 +1,10 @@
 //! Paged attention on a GPU: the KV cache's layout and tensors, and the plan and launcher of the split-KV decoding kernel.
+//!
+//! A *slot* of the cache holds the keys and values of one prompt or response. A *row* is a sequence of the batch, which
+//! gets one new token per step. It attends to its prompt's slot, if it shares one, and to its own slot.
+//!
+//! As in Flash-Decoding, the work is divided into *splits*: one page of a slot against up to sixteen queries. A first
+//! kernel writes a partial result (a *part*) for each split and row, and a second merges the parts of each row.
 
 use tch::{Device, Kind, Tensor};
 
@@ -96,8 +102,9 @@ pub struct AttentionPlan {
     /// The number of steps, the rows, then the splits.
     table: IndexTable,
     pub(super) splits: usize,
-    /// Capacity of the table in splits, and of the scratch in partial results.
+    /// The number of splits that the table has room for.
     capacity: usize,
+    /// The number of partial results that the scratch memory has room for.
     parts: usize,
     rows: usize,
     /// Elements that a layer's keys must have.
@@ -118,7 +125,7 @@ struct ReadSpan {
     /// Length at step 0 and at the last step.
     len: [usize; 2],
     /// Positions of the sequence that precede the span.
-    before: usize,
+    prefix_len: usize,
     /// First position of the sequence inside any row's window at step 0.
     window_start: i64,
     /// First row and number of rows.
@@ -278,17 +285,17 @@ impl KvLayer<'_> {
 }
 
 impl AttentionPlan {
-    /// Plans `steps` decoding steps: `places` are the tokens of the first, and every step advances each row by one position.
+    /// Plans `steps` decoding steps: `tokens` are those of the first, and every step advances each row by one position.
     /// Rows of a group are adjacent, so that their prompt is read once.
     pub fn new(
         slots: &PagedLayout,
-        places: &[TokenSlot],
+        tokens: &[TokenSlot],
         rule: &ScoreConfig,
         steps: usize,
         device: Device,
     ) -> Result<Self, KernelError> {
-        let mut plan = AttentionPlan::idle(slots.shape, rule, places.len(), device)?;
-        plan.refill(slots, places, steps)?;
+        let mut plan = AttentionPlan::idle(slots.shape, rule, tokens.len(), device)?;
+        plan.refill(slots, tokens, steps)?;
         Ok(plan)
     }
 
@@ -310,43 +317,47 @@ impl AttentionPlan {
     /// Replans the first rows, as [`AttentionPlan::new`] does; the others are idle. Returns whether the plan fits its
     /// previous capacity. If so, CUDA graphs captured with the same number of [`blocks`](Self::blocks) stay valid. If
     /// not, [`scratch`](Self::scratch) may have grown.
-    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<bool, KernelError> {
-        if places.len() > self.rows {
-            return Err(KernelError::invalid(format!("{} tokens exceed the {} rows", places.len(), self.rows)));
+    pub fn refill(&mut self, slots: &PagedLayout, tokens: &[TokenSlot], steps: usize) -> Result<bool, KernelError> {
+        if tokens.len() > self.rows {
+            return Err(KernelError::invalid(format!("{} tokens exceed the {} rows", tokens.len(), self.rows)));
         }
 
         let mut splits = Splits { slots, entries: vec![], parts: 0 };
         let later_steps = steps.saturating_sub(1);
         // Full attention is a window longer than any sequence.
         let window = self.rule.window.map_or(i64::MAX / 2, |window| window as i64);
-        let window_start = |place: &TokenSlot| {
-            let total = place.context.map_or(0, |c| c.len) + place.own.len;
+        let window_start = |token: &TokenSlot| {
+            let total = token.context.map_or(0, |c| c.len) + token.own.len;
             total as i64 - window
         };
 
         let mut entries = vec![steps as i64];
         let mut first_row = 0;
-        for group in places.chunk_by(|a, b| a.context.is_some() && a.context == b.context) {
-            let before = group[0].context.map_or(0, |c| c.len);
+        // Adjacent rows with the same prompt share the splits of that prompt. Each then adds those of its own slot.
+        for group in tokens.chunk_by(|a, b| a.context.is_some() && a.context == b.context) {
+            let prefix_len = group[0].context.map_or(0, |c| c.len);
             let context = group[0].context.map(|context| ReadSpan {
                 slot: context.slot,
                 len: [context.len; 2],
-                before: 0,
+                prefix_len: 0,
                 window_start: group.iter().map(window_start).min().unwrap_or(0),
                 rows: (first_row, group.len()),
             });
-            let prefix_splits = context.map_or(Ok(0), |context| splits.add_span(context, 0))?;
+            let prefix_splits = match context {
+                Some(context) => splits.add_span(context, 0)?,
+                None => 0,
+            };
 
-            for (row, place) in (first_row..).zip(group) {
+            for (row, token) in (first_row..).zip(group) {
                 let own = ReadSpan {
-                    slot: place.own.slot,
-                    len: [place.own.len, place.own.len + later_steps],
-                    before,
-                    window_start: window_start(place),
+                    slot: token.own.slot,
+                    len: [token.own.len, token.own.len + later_steps],
+                    prefix_len,
+                    window_start: window_start(token),
                     rows: (row, 1),
                 };
                 let count = prefix_splits + splits.add_span(own, prefix_splits)?;
-                entries.extend([splits.parts as i64, count as i64, window_start(place)]);
+                entries.extend([splits.parts as i64, count as i64, window_start(token)]);
                 splits.parts += count;
             }
             first_row += group.len();
@@ -386,6 +397,7 @@ impl AttentionPlan {
 
     /// Elements of scratch memory for [`attend`](Self::attend).
     pub fn scratch(&self) -> usize {
+        // Per part and head: the weighted values, the sum of weights, the largest score, and padding to 16 bytes.
         self.parts * self.shape.heads * (self.shape.dim + 4)
     }
 
@@ -464,22 +476,29 @@ impl Splits<'_> {
         let shape = self.slots.shape;
         let (row, rows) = span.rows;
         let queries = rows * shape.group_size();
-        let masked = usize::try_from(span.window_start - span.before as i64).unwrap_or(0);
+        // Pages that lie entirely before the sliding window get no split.
+        let masked = usize::try_from(span.window_start - span.prefix_len as i64).unwrap_or(0);
         let page = self.slots.pages.size();
         let starts = (masked / page * page..last_len).step_by(page);
 
         for (i, start) in starts.clone().enumerate() {
-            for skipped in (0..queries).step_by(SPLIT_QUERIES) {
+            let head_stride = offset(1, start) - offset(0, start);
+            let position_in_sequence = span.prefix_len + start;
+            let len_at_last_step = page.min(last_len - start);
+            // This is negative for a page that the sequence has yet to reach.
+            let len_at_first_step = first_len as i64 - start as i64;
+
+            for first_query in (0..queries).step_by(SPLIT_QUERIES) {
                 let split: [i64; SPLIT_FIELDS] = [
                     offset(0, start) as i64,
-                    (offset(1, start) - offset(0, start)) as i64,
-                    (span.before + start) as i64,
-                    page.min(last_len - start) as i64,
-                    first_len as i64 - start as i64,
+                    head_stride as i64,
+                    position_in_sequence as i64,
+                    len_at_last_step as i64,
+                    len_at_first_step,
                     span.window_start,
                     row as i64,
-                    skipped as i64,
-                    SPLIT_QUERIES.min(queries - skipped) as i64,
+                    first_query as i64,
+                    SPLIT_QUERIES.min(queries - first_query) as i64,
                     (part + i) as i64,
                 ];
                 self.entries.extend(split);

@@ -66,6 +66,7 @@ impl KvCache {
     /// Changes the page table, and allocates the pages that it then needs.
     pub fn update(&mut self, change: impl FnOnce(&mut PageTable)) {
         change(&mut self.table);
+        // The offset of the layer after the last is the size of a page.
         let (lanes, _) = self.shape.within_page(self.shape.layers, 0);
         self.pages.resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
     }

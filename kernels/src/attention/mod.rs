@@ -2,6 +2,9 @@
 //!
 //! A token attends to up to two spans: the prompt, a prefix that all samples of a group share, and its own. Prefill is the same
 //! op with the prompt as the token's own span.
+//!
+//! A *span* is the first positions of one slot of the cache. This file has the CPU kernels, whose activations are in
+//! *panels* of sixteen tokens, one per SIMD lane.
 
 pub mod gpu;
 mod kv_cache;
@@ -81,35 +84,35 @@ impl VisibleSpan {
     }
 
     /// The visible parts of a token's shared prefix and of its own span.
-    fn of_token(place: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = VisibleSpan> + Clone {
-        let before = place.context.map_or(0, |c| c.len);
-        let total = before + place.own.len;
+    fn of_token(token: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = VisibleSpan> + Clone {
+        let before = token.context.map_or(0, |c| c.len);
+        let total = before + token.own.len;
         let outside = window.map_or(0, |w| total.saturating_sub(w));
-        let context = place.context.and_then(|c| VisibleSpan::of(c, outside));
-        let own = VisibleSpan::of(place.own, outside.saturating_sub(before));
+        let context = token.context.and_then(|c| VisibleSpan::of(c, outside));
+        let own = VisibleSpan::of(token.own, outside.saturating_sub(before));
         context.into_iter().chain(own)
     }
 }
 
 /// Applies RoPE to queries and keys, writes keys and values to the KV cache, and the queries row-major to `queries`.
 ///
-/// `qkv` holds one row per token: one layer's queries, keys and values. No two tokens end their own span at the same position
+/// `qkv` holds one row per token: one layer's queries, keys and values. No two tokens may be written to the same position
 /// of one slot.
 pub fn store(
     cache: &mut KvCache,
     layer: usize,
     qkv: &Panels,
-    places: &[TokenSlot],
+    tokens: &[TokenSlot],
     rotary: Option<&Rotary>,
     queries: &mut Vec<f32>,
 ) {
     let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
-    assert_eq!(qkv.rows(), places.len(), "the numbers of rows and of tokens differ");
+    assert_eq!(qkv.rows(), tokens.len(), "the numbers of rows and of tokens differ");
     assert_eq!(qkv.features(), width + 2 * kv_heads * dim, "the QKV projection has the wrong width");
     assert!(rotary.is_none_or(|rotary| rotary.dim() <= dim), "the rotary dimension exceeds the head size");
 
-    queries.resize(places.len() * width, 0.0);
+    queries.resize(tokens.len() * width, 0.0);
     let queries = SharedSlice::new(queries);
     let shape = cache.shape;
     let table = &cache.table;
@@ -117,19 +120,21 @@ pub fn store(
 
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
-        for (r, place) in places.iter().enumerate().skip(p * LANES).take(LANES) {
+        for (r, token) in tokens.iter().enumerate().skip(p * LANES).take(LANES) {
             row.iter_mut().zip(qkv.row(r)).for_each(|(to, x)| *to = x);
             let (q, kv) = row.split_at_mut(width);
             let (k, v) = kv.split_at_mut(kv_heads * dim);
             if let Some(rotary) = rotary {
-                rotary.rotate(place.position, dim, q);
-                rotary.rotate(place.position, dim, k);
+                rotary.rotate(token.position, dim, q);
+                rotary.rotate(token.position, dim, k);
             }
             // SAFETY: a row's queries are its own.
             unsafe { queries.slice(r * width, width) }.copy_from_slice(q);
 
-            let page = pages[table.page(place.own.slot, place.own.len - 1)];
-            let in_page = (place.own.len - 1) % PAGE;
+            // The new token is the last of its span. In a page, keys have sixteen positions side by side in the lanes,
+            // and values have sixteen elements of one position.
+            let page = pages[table.page(token.own.slot, token.own.len - 1)];
+            let in_page = (token.own.len - 1) % PAGE;
             for h in 0..kv_heads {
                 let (key, value) = shape.within_page(layer, h);
                 for i in 0..dim {
@@ -148,12 +153,12 @@ pub fn store(
 
 /// `softmax(q kᵀ · scale) v` for every token: `queries` as [`store`] wrote them, `out` `[tokens, heads · dim]`.
 ///
-/// `lse`, `[places, heads]`, gets the log-sum-exp of each head's scores.
+/// `lse`, `[tokens, heads]`, gets the log-sum-exp of each head's scores.
 pub fn attend(
     cache: &KvCache,
     layer: usize,
     queries: &[f32],
-    places: &[TokenSlot],
+    tokens: &[TokenSlot],
     rule: &ScoreConfig,
     out: &mut Panels,
     lse: Option<&mut Panels>,
@@ -161,26 +166,26 @@ pub fn attend(
     let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
     let group_size = cache.shape.group_size();
-    assert_eq!(queries.len(), places.len() * width, "the queries have the wrong length");
+    assert_eq!(queries.len(), tokens.len() * width, "the queries have the wrong length");
     assert_eq!(out.features(), width, "the output has the wrong width");
 
-    out.resize(places.len());
+    out.resize(tokens.len());
     let floats = SharedSlice::new(out.floats_mut());
     let lse = lse.map(|lse| {
         lse.widen(heads);
-        lse.resize(places.len());
+        lse.resize(tokens.len());
         SharedSlice::new(lse.floats_mut())
     });
 
     // One work item per panel and KV head: rows of a group read the same prompt, and items write different cache lines.
-    for_each(places.len().div_ceil(LANES) * kv_heads, |item| {
+    for_each(tokens.len().div_ceil(LANES) * kv_heads, |item| {
         let p = item / kv_heads;
         let head = item % kv_heads;
         let mut workspace = Workspace::new(group_size, dim);
-        let rows = places.iter().enumerate().skip(p * LANES).take(LANES);
-        for (r, place) in rows {
+        let rows = tokens.iter().enumerate().skip(p * LANES).take(LANES);
+        for (r, token) in rows {
             let first = r * width + head * group_size * dim;
-            let spans = VisibleSpan::of_token(place, rule.window);
+            let spans = VisibleSpan::of_token(token, rule.window);
             let q = &queries[first..first + group_size * dim];
             workspace.attend(cache, layer, head, q, rule, spans);
 

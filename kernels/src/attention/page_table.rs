@@ -1,4 +1,7 @@
 //! The KV cache's page table (vLLM's block table) and page allocator.
+//!
+//! A *slot* holds the positions of one sequence, in pages that need not be adjacent. This file only hands out page
+//! numbers; the caches own the memory.
 
 use std::collections::VecDeque;
 
@@ -43,7 +46,8 @@ impl PageTable {
         }
     }
 
-    /// Releases the pages of a slot that end before a reserved position.
+    /// Releases the pages of a slot that lie entirely before `position`, as when a sliding window has passed them.
+    /// `position` must have been reserved.
     pub fn release_before(&mut self, slot: usize, position: usize) {
         if let Some(entry) = self.of_slot.get_mut(slot) {
             let count = (position / self.size).saturating_sub(entry.skipped);

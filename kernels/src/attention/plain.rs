@@ -1,4 +1,7 @@
 //! KV cache writes and paged attention in libtorch's operators: the fallback of a GPU's decoding kernels, over the same pages.
+//!
+//! A *cell* is one head's key or value at one position: a row of a layer's cache viewed as `[…, dim]`. The cells of
+//! each sequence are listed in an index tensor, so a write is an `index_copy_` and a read an `index_select`.
 
 use rlhf_checkpoint::config::Norm;
 use tch::{Device, Kind, Tensor};
@@ -10,7 +13,7 @@ use crate::{KernelError, Variant};
 /// Elements of the keys that are gathered at a time, unless one row has more.
 const MAX_GATHERED_ELEMENTS: i64 = 1 << 25;
 
-/// The places of each row's sequence in the KV cache, for several decoding steps. Later rows of a batch are idle.
+/// The cells of each row's sequence in the KV cache, for several decoding steps. Later rows of a batch are idle.
 ///
 /// In the methods `step`, `[1]`, counts the completed steps, and `cache` is a layer's keys and values.
 #[derive(Debug)]
@@ -26,17 +29,18 @@ pub struct PagedRows {
 }
 
 impl PagedRows {
-    /// `places` are the tokens of the first of `steps` steps; every step advances each row by one position.
-    pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> PagedRows {
+    /// `tokens` are those of the first of `steps` steps; every step advances each row by one position.
+    pub fn new(slots: &PagedLayout, tokens: &[TokenSlot], steps: usize, device: Device) -> PagedRows {
         let shape = slots.shape();
-        let len = |place: &TokenSlot| place.context.map_or(0, |c| c.len) + place.own.len;
-        let longest = places.iter().map(len).max().unwrap_or(1) + steps - 1;
+        let len = |token: &TokenSlot| token.context.map_or(0, |c| c.len) + token.own.len;
+        let longest = tokens.iter().map(len).max().unwrap_or(1) + steps - 1;
 
-        let mut cells = Vec::with_capacity(places.len() * longest);
-        for (row, place) in places.iter().enumerate() {
-            let context = place.context.map(|c| (c.slot, c.len));
-            for (slot, len) in context.into_iter().chain([(place.own.slot, place.own.len + steps - 1)]) {
-                // The window masks the positions of released pages.
+        let mut cells = Vec::with_capacity(tokens.len() * longest);
+        for (row, token) in tokens.iter().enumerate() {
+            let context = token.context.map(|c| (c.slot, c.len));
+            for (slot, len) in context.into_iter().chain([(token.own.slot, token.own.len + steps - 1)]) {
+                // Pages before the sliding window may have been released. Their positions are masked anyway, so they
+                // point to the first position that is still there.
                 let first = slots.pages.first_kept(slot);
                 cells.extend((0..len).map(|at| (slots.element(slot, 0, at.max(first)) / shape.dim) as i64));
             }
@@ -44,7 +48,7 @@ impl PagedRows {
         }
 
         let column = |value_of: &dyn Fn(&TokenSlot) -> usize| {
-            let values: Vec<i64> = places.iter().map(|place| value_of(place) as i64).collect();
+            let values: Vec<i64> = tokens.iter().map(|token| value_of(token) as i64).collect();
             Tensor::from_slice(&values).to_device(device).unsqueeze(1)
         };
         let heads = Tensor::arange(shape.kv_heads as i64, (Kind::Int64, device));
@@ -52,8 +56,8 @@ impl PagedRows {
             shape,
             cells: Tensor::from_slice(&cells).to_device(device).view([-1, longest as i64]),
             heads: heads.view([1, -1, 1]) * slots.pages.size() as i64,
-            newest: column(&|place| len(place) - 1),
-            positions: column(&|place| place.position),
+            newest: column(&|token| len(token) - 1),
+            positions: column(&|token| token.position),
         }
     }
 

@@ -120,6 +120,8 @@ impl Gpu {
 
     /// libtorch's current stream on this thread.
     pub(super) fn stream(&self) -> Result<sys::CUstream, KernelError> {
+        // An even id is the stream's address, or 0 for the default stream. An odd id names a stream of libtorch's own
+        // pool, whose address is unknown here.
         match self.libtorch.stream(self.ordinal()).id {
             id if id % 2 == 0 => Ok(id as sys::CUstream),
             _ => Err(KernelError::unsupported(format!("libtorch uses a private stream of {self:?}"))),
@@ -136,7 +138,7 @@ impl Gpu {
         kernels.try_for_each(|(source, name)| self.function(source, name).map(drop))
     }
 
-    /// A kernel that can be launched while the context is bound.
+    /// Returns a kernel's handle, compiling and loading its source at the first use. The context must be bound.
     fn function(&self, source: &Source, name: &'static str) -> Result<sys::CUfunction, KernelError> {
         let failed = |error| KernelError::backend(error).context(format!("{} cannot be loaded", source.path));
         let loaded = self.loaded.lock();

@@ -137,7 +137,8 @@ impl<'a> Capture<'a> {
         capture_stream.id = stream as i64;
         gpu.libtorch.set_stream(capture_stream);
 
-        // Warm-up: cuBLAS allocates its workspace at a thread's first matrix product on a stream, and keeps it beyond the graphs' memory.
+        // cuBLAS allocates a workspace at a thread's first matrix product on a stream, and keeps it. Run a product
+        // before the capture, so that the workspace does not come from the graphs' memory pool, which is freed earlier.
         let device = Device::Cuda(gpu.ordinal());
         let product = Tensor::f_ones([8, 8], (Kind::Float, device)).and_then(|x| x.f_matmul(&x));
 
@@ -158,6 +159,7 @@ impl<'a> Capture<'a> {
 
     fn end(mut self) -> Result<sys::CUgraph, DriverError> {
         let graph = self.stop();
+        // `Drop` would stop the capture a second time.
         std::mem::forget(self);
         graph
     }

@@ -120,7 +120,11 @@ pub(crate) unsafe fn launch<A: Copy>(
         return Ok(());
     }
 
-    LAUNCHED.with_borrow_mut(|names| names.as_mut().map(|names| names.insert(kernel.name)));
+    LAUNCHED.with_borrow_mut(|names| {
+        if let Some(names) = names {
+            names.insert(kernel.name);
+        }
+    });
     let arguments = (&raw const *arguments).cast();
     // SAFETY: by the caller's promise.
     unsafe { machine.run(kernel, blocks, arguments, size_of::<A>()) }

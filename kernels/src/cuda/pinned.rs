@@ -20,7 +20,8 @@ pub struct Pinned {
 impl Pinned {
     /// A flat, uninitialised tensor. It stays pageable if the system refuses to pin more memory.
     pub fn new(len: usize, kind: Kind, gpu: &Gpu) -> Result<Pinned, KernelError> {
-        // Whole pages are pinned, so the tensor shares none with another.
+        // CUDA pins whole pages, and two pinned tensors must not share one. So allocate a spare page, and start the
+        // tensor at the first page boundary.
         let width = kind.elt_size_in_bytes();
         let bytes = (len * width).next_multiple_of(PAGE);
         let buffer = Tensor::f_empty([((bytes + PAGE) / width) as i64], (kind, Device::Cpu));

@@ -1,4 +1,7 @@
 //! Updates of host tensors by a GPU, bucket by bucket: one bucket is copied to the GPU and another back while a third is updated.
+//!
+//! A *bucket* is a range of elements, the same in every tensor. A *slot* is a buffer on the GPU for one bucket. Bucket
+//! `i` uses slot `i % SLOTS`, and takes three *rounds*: upload, update and download, each on its own stream.
 
 use std::ops::Range;
 
@@ -34,7 +37,8 @@ impl Gpu {
         let slots = host.iter().map(|tensor| Tensor::f_empty(shape, (tensor.kind(), Device::Cuda(self.ordinal()))));
         let slots: Vec<Tensor> = slots.collect::<Result<_, _>>().map_err(KernelError::backend)?;
 
-        // A bucket's elements of each tensor, on the host and on the GPU.
+        // For each tensor, the pair of a bucket's view on the host and its slot on the GPU. There are no pairs for an
+        // empty bucket or for an index past the last.
         let views = |index: usize| {
             let bucket = buckets.get(index).filter(|bucket| !bucket.is_empty());
             let pairs = bucket.into_iter().flat_map(|bucket| {

@@ -1,4 +1,11 @@
 //! The index tables of the fused kernels: a packed batch as chunks, and its branches in the order in which their states are known.
+//!
+//! A *branch* is a run of packed rows (tokens) of one sequence. It is a *root* if it begins the sequence; otherwise it
+//! continues from its *parent*, as a response does from its prompt. Each branch is split into *chunks* of at most 64
+//! tokens. A branch's *depth* is its number of ancestors.
+//!
+//! The causal convolution of a chunk also reads the last few rows before it. Such a row is an *edge*. Its *sources* are
+//! the entries `chunk · EARLIER + i` at which chunks read it, whose gradients the backward pass adds up.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -13,6 +20,9 @@ use crate::tree_attention::Branch;
 
 /// Rows before a chunk that its convolution reads.
 pub(super) const EARLIER: usize = Delta::FUSED_TAPS - 1;
+
+/// The parent index of a root.
+const NO_PARENT: i64 = -1;
 
 /// The arrays `chunks`, `branches`, `edges` and `edge_sources` of `fused.cu`, in one table.
 #[derive(Debug)]
@@ -30,6 +40,7 @@ pub(super) struct ChunkTable {
 
 impl ChunkTable {
     pub(super) fn new(branches: &[Branch], device: Device) -> Result<ChunkTable, KernelError> {
+        // A parent is identified by the row at which it ends. Roots are filed under row 0.
         let mut by_parent_end: HashMap<usize, Vec<&Branch>> = HashMap::new();
         for branch in branches {
             let end = branch.before.last().map_or(0, |before| before.end);
@@ -37,9 +48,10 @@ impl ChunkTable {
         }
         let mut take_children = |end: usize| by_parent_end.remove(&end).unwrap_or_default().into_iter();
 
-        // Each branch with its parent and the rows before it.
-        let no_rows: [i64; EARLIER] = std::array::from_fn(|i| i as i64 - EARLIER as i64);
-        let mut queue: Vec<_> = take_children(0).map(|root| (root, -1, no_rows)).collect();
+        // The queue has each branch with its parent's index and the `EARLIER` rows before it. Before a root these are
+        // negative, and stand for the initial state of the convolution.
+        let conv_state_rows: [i64; EARLIER] = std::array::from_fn(|i| i as i64 - EARLIER as i64);
+        let mut queue: Vec<_> = take_children(0).map(|root| (root, NO_PARENT, conv_state_rows)).collect();
         let mut chunks = vec![];
         let mut tree = vec![];
         let mut parents = 0;
@@ -58,6 +70,8 @@ impl ChunkTable {
                         sources.entry(row).or_default().push(source);
                     }
                     chunks.push([[start, end - start, index].map(|n| n as i64), earlier]);
+
+                    // Shift this chunk's last rows into `earlier`, for the next chunk.
                     for row in start.max(end.saturating_sub(EARLIER))..end {
                         earlier.rotate_left(1);
                         earlier[EARLIER - 1] = row as i64;
@@ -79,9 +93,13 @@ impl ChunkTable {
         let rows = branches.iter().try_fold(0, |row, Branch { tokens, .. }| {
             (tokens.start == row && !tokens.is_empty()).then_some(tokens.end)
         });
-        let rows = rows.filter(|_| queue.len() == branches.len()).ok_or_else(|| {
-            KernelError::invalid("branches are not contiguous, or one continues from the middle of another")
-        })?;
+        let rows = match rows {
+            Some(rows) if queue.len() == branches.len() => rows,
+            _ => {
+                let message = "branches are not contiguous, or one continues from the middle of another";
+                return Err(KernelError::invalid(message));
+            }
+        };
 
         // An edge is a row that the convolution of a later chunk reads. Negative rows precede their sequence.
         let mut edges = vec![];

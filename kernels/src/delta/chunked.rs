@@ -1,4 +1,8 @@
 //! Chunked gated DeltaNet over packed tokens, forward and backward. A response starts from its prompt's recurrent and conv state.
+//!
+//! A *branch* is a run of packed rows (tokens) of one sequence. It is a *root* if it begins the sequence; otherwise it
+//! continues from its *parent*, as a response does from its prompt. Each branch is split into *chunks* of at most 64
+//! tokens.
 
 use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};

@@ -1,4 +1,12 @@
 //! Launches the tensor-core kernels of `fused.cu`: a fixed number per layer, however long the sequences are.
+//!
+//! A *branch* is a run of packed rows (tokens) of one sequence. It is a *root* if it begins the sequence; otherwise it
+//! continues from its *parent*, as a response does from its prompt. Each branch is split into *chunks* of at most 64
+//! tokens.
+//!
+//! The forward pass has four stages. `MIX` applies the convolution and normalises queries and keys. `TRIANGLES`
+//! computes each chunk's triangular matrices (see `scan.rs`). A *scan* carries the state from chunk to chunk, parents
+//! before children. `GATE` applies the gated norm.
 
 use std::fmt;
 use std::ops::Range;
@@ -67,6 +75,7 @@ struct Arguments {
     tables: [u64; 4],
     weights: [Floats; 4],
     buffers: Buffers,
+    /// The number of heads of earlier layers in a cached state.
     before: i64,
     first_branch: i64,
     roots: i64,
@@ -81,17 +90,25 @@ struct Buffers {
     projected: u64,
     d_projected: u64,
     out: u64,
+    /// Q, K and V after the convolution.
     mixed: u64,
     triangles: u64,
     decays: u64,
+    /// The heads' outputs before their norm.
     read: u64,
+    /// U: the values that the tokens write to the state.
     written: u64,
+    /// The gradient of β (V − e^γ K S).
     d_wanted: u64,
     states: u64,
     d_states: u64,
+    /// The final states of parents or, in the backward pass, the gradients of the children's initial states.
     carried: u64,
+    /// The table of each sequence's decoding state, in prefill.
     cached: u64,
+    /// Each chunk's gradient of the rows before it that its convolution reads.
     d_earlier: u64,
+    /// Each chunk's gradient of the convolution's weights.
     d_factors: u64,
     d_decays: u64,
     d_norm: u64,
@@ -190,6 +207,7 @@ impl Fused {
         self.run(&MIX_BACKWARD, [chunks, self.mixed_heads().div_ceil(WARPS)], &args)?;
         self.run(&JOIN_EDGES, [table.edges, channels.div_ceil(THREADS)], &args)?;
 
+        // The kernels wrote partial weight gradients per chunk. Sum them.
         let [d_taps, d_decays, d_norm] = [d_taps, d_decays, d_norm].map(|parts| parts.sum_dim_intlist(0, false, None));
         d_weights.taps += d_taps;
         d_weights.log_rate += d_decays.get(0);

@@ -9,6 +9,9 @@ use super::{UNIT_EPS, Weights};
 use crate::KernelError;
 
 /// Advances a layer of the states that a [`StateTable`](super::StateTable) names, from `[rows, width]` to `[rows, values]`.
+///
+/// A sequence's first row in `table` holds the address of its state and its number of tokens. In other rows that number
+/// is not positive. Each pass of the loop advances all sequences that have a token left by one token.
 pub(super) fn advance<'a>(
     shape: &Delta,
     weights: &Weights<Tensor>,
@@ -58,19 +61,21 @@ fn one_token(shape: &Delta, weights: &Weights<Tensor>, x: &Tensor, states: &Tens
         Tensor::cat(&[repeat_for_heads(&parts[0]), repeat_for_heads(&parts[1]), head_values], 2)
     };
 
+    // The projection's parts are the convolution's input, the output gate, and the inputs of β and of the decay.
     let x = x.split_with_sizes([2 * keys + values, values, heads, heads], 1);
+    let [conv_input, gate, beta_input, decay_input] = [0, 1, 2, 3].map(|i: usize| &x[i]);
     let state = states.narrow(2, 0, dk * dv).unflatten(2, [dk, dv]);
     let history = states.slice(2, dk * dv, None, 1).unflatten(2, [2 * dk + dv, taps - 1]);
 
     // Causal convolution, then L2 normalisation of queries and keys.
-    let inputs = Tensor::cat(&[history, by_head(&x[0]).unsqueeze(3)], 3);
+    let inputs = Tensor::cat(&[history, by_head(conv_input).unsqueeze(3)], 3);
     let conv_weights = by_head(&weights.taps.view([-1, taps]).tr()).permute([1, 2, 0]);
     let mixed = sum(&inputs * conv_weights, 3).silu().split_with_sizes([dk, dk, dv], 2);
     let [q, k] = [0, 1].map(|i| &mixed[i] * (sum(mixed[i].square(), 2) + UNIT_EPS).rsqrt());
 
     // The gated delta rule.
-    let beta = x[2].sigmoid().view([-1, heads, 1, 1]);
-    let decay = (-weights.log_rate.exp() * (&x[3] + &weights.bias).softplus()).exp();
+    let beta = beta_input.sigmoid().view([-1, heads, 1, 1]);
+    let decay = (-weights.log_rate.exp() * (decay_input + &weights.bias).softplus()).exp();
     let state = state * decay.view([-1, heads, 1, 1]);
     let update = (mixed[2].transpose(2, 3) - sum(&state * &k, 2)) * beta;
     let state = state + k * update;
@@ -79,5 +84,5 @@ fn one_token(shape: &Delta, weights: &Weights<Tensor>, x: &Tensor, states: &Tens
     // Gated RMSNorm.
     let normed = &output * (sum(output.square(), 2) / dv as f64 + shape.eps).rsqrt() * &weights.norm;
     let next = [state, inputs.narrow(3, 1, taps - 1)].map(|part| part.flatten(2, 3));
-    (normed.flatten(1, 2) * x[1].silu(), Tensor::cat(&next, 2))
+    (normed.flatten(1, 2) * gate.silu(), Tensor::cat(&next, 2))
 }

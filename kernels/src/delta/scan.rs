@@ -2,6 +2,10 @@
 //!
 //! Within a chunk, γ is the cumulative log decay, D_ij = exp(γ_i − γ_j), and S is the incoming state. Its tokens write U = (I +
 //! A)⁻¹ β (V − e^γ K S), where A is the strictly lower triangle of β K Kᵀ ⊙ D.
+//!
+//! A chunk needs the state after its predecessor. A *round* is a set of chunks whose predecessors are all in earlier
+//! rounds, and is computed as one batch. In the tensor of states, entry 0 is the zero state and entry `c + 1` is the
+//! state after chunk `c`.
 
 use tch::Tensor;
 
@@ -74,6 +78,7 @@ impl Scan {
 
         let overlaps = (k.matmul(&t(k)) * &decay_matrix).tril(-1);
         let identity = Tensor::eye(k.size()[2], (k.kind(), k.device())).expand_as(&overlaps);
+        // Solving with a unit diagonal supplies the I of I + A.
         let inverse = (&overlaps * beta).linalg_solve_triangular(&identity, false, true, true);
 
         // Only the states are sequential. The chunks of one round are computed together.

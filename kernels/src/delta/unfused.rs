@@ -1,4 +1,11 @@
 //! Chunked gated DeltaNet by libtorch's operators, in at least f32: the CPU's method, and the fallback of the fused kernels.
+//!
+//! A *branch* is a run of packed rows (tokens) of one sequence. It is a *root* if it begins the sequence; otherwise it
+//! continues from its *parent*, as a response does from its prompt. Each branch is split into *chunks* of at most 64
+//! tokens. A *round* is a set of chunks whose predecessors are all in earlier rounds.
+//!
+//! A *tap* is one position of the causal convolution's kernel. A sequence's *conv state*, or *window*, is the last
+//! `taps − 1` inputs of that convolution.
 
 use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};
@@ -21,7 +28,7 @@ pub(super) struct Unfused {
     /// Packed rows of each chunk, `[chunks, tokens]`.
     rows: Tensor,
     /// Inverse of `rows`: each packed row's index among the chunks.
-    places: Tensor,
+    chunked_indices: Tensor,
     order: Order,
 }
 
@@ -42,6 +49,7 @@ struct Activations {
 }
 
 impl Unfused {
+    /// Builds the index tensors that gather packed rows into chunks and back, and those of the convolution.
     pub(super) fn new(shape: Delta, branches: &[Branch], device: Device) -> Unfused {
         let count = branches.last().map_or(0, |branch| branch.tokens.end);
         let chunk_size = branches.iter().map(|branch| branch.tokens.len()).fold(1, usize::max).min(CHUNK);
@@ -64,15 +72,18 @@ impl Unfused {
         chunks.sort_by_key(|(round, _)| *round);
 
         let mut rows = vec![count; chunks.len() * chunk_size];
-        let mut places = vec![0; count];
+        let mut chunked_indices = vec![0; count];
         for (chunk, (_, chunk_rows)) in chunks.iter().enumerate() {
-            for (place, row) in (chunk * chunk_size..).zip(chunk_rows.clone()) {
-                rows[place] = row;
-                places[row] = place;
+            for (chunked_index, row) in (chunk * chunk_size..).zip(chunk_rows.clone()) {
+                rows[chunked_index] = row;
+                chunked_indices[row] = chunked_index;
             }
         }
 
-        let previous_chunk = |start: usize| places.get(previous_row[start]).map_or(0, |place| place / chunk_size + 1);
+        // Predecessors are counted from 1, and 0 marks a chunk that begins a sequence.
+        let previous_chunk = |start: usize| {
+            chunked_indices.get(previous_row[start]).map_or(0, |chunked_index| chunked_index / chunk_size + 1)
+        };
         let predecessors: Vec<usize> = chunks.iter().map(|(_, chunk_rows)| previous_chunk(chunk_rows.start)).collect();
         let counts = chunks.chunk_by(|a, b| a.0 == b.0).map(|round| round.len() as i64);
         let mut rounds = vec![];
@@ -97,6 +108,7 @@ impl Unfused {
         }
 
         let ends = Vec::from_iter(branches.iter().map(|branch| branch.tokens.end - 1));
+        // The last tap reads each token itself, and each earlier tap goes one more row back in the sequence.
         let shifted_rows = std::iter::successors(Some(Vec::from_iter(0..count)), |rows| {
             Some(rows.iter().map(|row| previous_row[*row]).collect())
         });
@@ -109,7 +121,7 @@ impl Unfused {
             roots: roots.len(),
             ends: on_device(&ends),
             rows: on_device(&rows).view([-1, chunk_size as i64]),
-            places: on_device(&places),
+            chunked_indices: on_device(&chunked_indices),
             order: Order { predecessors: on_device(&predecessors), rounds },
         }
     }
@@ -121,6 +133,7 @@ impl Unfused {
         self.gated(scan, &activations, &weights).to_kind(projected.kind())
     }
 
+    /// The forward pass of prefill: each sequence starts from its state in `layer`, and leaves its final state there.
     pub(super) fn advance(
         &self,
         projected: &Tensor,
@@ -151,7 +164,7 @@ impl Unfused {
         let (scan, outgoing_states) = Scan::new(&self.order, self.inputs(&activations), Some(&recurrent));
 
         // Store the final states. `recurrent` and `windows` are views of `stacked`.
-        let last_chunks = self.places.index_select(0, &self.ends).floor_divide_scalar(self.rows.size()[1]);
+        let last_chunks = self.chunked_indices.index_select(0, &self.ends).floor_divide_scalar(self.rows.size()[1]);
         recurrent.copy_(&outgoing_states.index_select(0, &last_chunks));
         drop(outgoing_states);
         for (tap, tap_rows) in (0..).zip(&self.tap_rows[1..]) {
@@ -179,6 +192,7 @@ impl Unfused {
         let (scan, _) = Scan::new(&self.order, self.inputs(&activations), None);
         let (normed, inv_norm) = self.normed(&scan);
 
+        // Backward through the gated RMSNorm and the recurrence.
         let d_out = d_out.to_kind(normed.kind()).view_as(&normed);
         let d_gate = activations.gate.silu_backward(&(&d_out * &normed * &weights.norm));
         let d_scaled = d_out * activations.gate.silu();
@@ -187,6 +201,7 @@ impl Unfused {
         let d_read = (&d_normed - &normed * sums(&(&d_normed * &normed)) / self.shape.value_dim as f64) * inv_norm;
         let d_inputs = scan.backward(&self.order, &self.to_chunks(&d_read));
 
+        // Backward through the decay, β and the convolution.
         let d_decay = self.to_rows(&d_inputs.decay).flatten(1, 2);
         let d_dt = -&d_decay * weights.log_rate.exp() * activations.dt.sigmoid();
         d_weights.log_rate += sum_rows(&(d_decay * &activations.decay));
@@ -303,7 +318,7 @@ impl Unfused {
     }
 
     fn to_rows(&self, chunks: &Tensor) -> Tensor {
-        chunks.transpose(1, 2).flatten(0, 1).index_select(0, &self.places)
+        chunks.transpose(1, 2).flatten(0, 1).index_select(0, &self.chunked_indices)
     }
 }
 

@@ -151,11 +151,13 @@ impl Sequences {
         saved.map_err(|error| error.context("FlashAttention"))
     }
 
-    /// The gradients of queries, keys and values, given the output's gradient.
+    /// The gradients of queries, keys and values, given the output's gradient `grad`.
     ///
-    /// `d_lse`, `[queries, heads]`, is the gradient of [`Saved::lse`]. FlashAttention takes none, but it reads the output only for
-    /// D = `grad` · out in dS = P ∘ (dP − D). So the output is shifted along `grad` until that product is D − `d_lse`. Where a
-    /// head's `grad` is 0, its `d_lse` must be 0 too.
+    /// `d_lse`, `[queries, heads]`, is the gradient of [`Saved::lse`]. Where a head's `grad` is 0, it must be 0 too.
+    ///
+    /// FlashAttention has no argument for `d_lse`. It computes the scores' gradient as `dS = P ∘ (dP − D)`, where P are
+    /// the probabilities and `D = grad · out`, and including `d_lse` means subtracting it from D. Since the kernel
+    /// reads `out` only for D, it is given an output that is shifted along `grad` by just that much.
     pub fn backward(
         &self,
         grad: &Tensor,

@@ -1,4 +1,7 @@
 //! The decoding GEMM's microkernel in AVX2 intrinsics: compilers do not keep the portable one's accumulators in registers.
+//!
+//! A *panel* holds sixteen rows (tokens) side by side, one in each SIMD *lane*. A *tile* is a few output features of
+//! one panel, whose sums stay in registers. With only half of the lanes, twice as many features fit.
 
 use super::tile::{FULL, HALF, Half, WeightElement};
 use crate::panel::{LANES, Lanes};

@@ -1,6 +1,9 @@
 //! The decoding GEMM's AVX2 microkernel for a few rows, which would leave most lanes of a panel idle.
 //!
 //! Weights are transposed in registers, so that output features fill the lanes. The sums and their order are those of `avx2.rs`.
+//!
+//! A *panel* holds sixteen rows (tokens) side by side, one in each SIMD *lane*. Here a *group* is the eight output
+//! features of one register, and a *tile* is `G` groups for each of `R` rows.
 
 use std::arch::x86_64::*;
 
@@ -35,6 +38,7 @@ impl FewRows {
 
         let rows = live.next_power_of_two();
         let panel = x.panel(x.panels() - 1);
+        // Element `at` is lane `at % rows` of feature `at / rows`; `rows` is a power of two.
         let values = (0..panel.len() * rows).map(|at| panel[at >> rows.ilog2()].0[at & (rows - 1)]);
         Some(FewRows { rows, values: values.collect() })
     }
@@ -101,6 +105,7 @@ fn tile<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[E
                 if size_of::<E>() == size_of::<f32>() {
                     add(index, _mm256_castsi256_ps(word));
                 } else {
+                    // A word holds two bf16. Each becomes an f32 once it is alone in the word's upper half.
                     add(2 * index, _mm256_castsi256_ps(_mm256_slli_epi32::<16>(word)));
                     add(2 * index + 1, _mm256_castsi256_ps(_mm256_and_si256(word, _mm256_set1_epi32(-1 << 16))));
                 }

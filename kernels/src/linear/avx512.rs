@@ -2,6 +2,10 @@
 //!
 //! A full panel has its rows in the lanes, and weights are broadcast. A few rows would leave most lanes idle, so for them the
 //! weights are transposed in registers, and output features fill the lanes. Both add the same words in the same order.
+//!
+//! A *panel* holds sixteen rows (tokens) side by side, one in each SIMD *lane*. A *word* is 32 bits of the inner
+//! dimension, with one *term* (an f32) or two (bf16). [`wide`] is the kernel for full panels, and [`narrow`] the one
+//! for a few rows.
 
 use std::arch::x86_64::*;
 use std::borrow::Cow;
@@ -50,6 +54,7 @@ impl<'a> Words<'a> {
         };
         let (panels, last) = x.data().split_at(full * x.features());
 
+        // One feature is a word as it is. Two features are rounded to bf16 and packed into one word per lane.
         let word = |features: &[Lanes]| {
             let mut word = features[0];
             if let [even, odd] = features {
@@ -109,6 +114,7 @@ impl<'a> Words<'a> {
         features: usize,
         out: &mut Block,
     ) {
+        // `None` stands for the last panel when its rows are in `few_rows`.
         let panel = |p: usize| self.panels.get(p * self.depth..(p + 1) * self.depth);
         // SAFETY: the caller's promise.
         unsafe {

@@ -2,6 +2,9 @@
 //!
 //! Weights are read in place, `[out, in]` in f32, bf16 or NF4, and summed in f32. Each output is one sum in input order, so it
 //! does not depend on the other rows of the batch.
+//!
+//! A *panel* holds sixteen rows (tokens) side by side, one in each SIMD *lane*. The output is computed in *blocks* of
+//! up to two panels and 48 features, and a block in *tiles* of a few features, whose sums fit in registers.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -79,9 +82,11 @@ impl<'a> Product<'a> {
 
         let x = self.x;
         let features = w.len() / self.w.columns;
+        // If the batch's last panel is among these and has only a few rows, a special kernel computes it. The loop
+        // below takes the other panels.
         #[cfg(target_arch = "x86_64")]
-        let panels = &match self.few_rows.as_ref().filter(|_| panels.end == x.panels()) {
-            Some(few) if features.is_multiple_of(avx2_few::TILE) => {
+        let panels = &match &self.few_rows {
+            Some(few) if panels.end == x.panels() && features.is_multiple_of(avx2_few::TILE) => {
                 few.multiply(w, &mut out[panels.len() - 1]);
                 panels.start..panels.end - 1
             }
@@ -90,6 +95,8 @@ impl<'a> Product<'a> {
 
         for first in (0..features).step_by(HALF) {
             for (p, out) in panels.clone().zip(&mut *out) {
+                // A panel that is at most half full needs half the registers per feature, so its tiles are twice as
+                // wide.
                 let (half, size) = if x.live(p) <= LANES / 2 { (Half::Yes, HALF) } else { (Half::No, FULL) };
                 for tile in ranges(first..features.min(first + HALF), size) {
                     tile::compute(x.panel(p), w, tile.start, half, &mut out[tile]);

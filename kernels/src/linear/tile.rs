@@ -1,5 +1,8 @@
 //! The decoding GEMM's portable microkernel: a few output features of one panel's rows. With AVX2, [`super::avx2`] computes the
 //! same sums in the same order.
+//!
+//! A *panel* holds sixteen rows (tokens) side by side, one in each SIMD *lane*. A *tile* is a few output features of
+//! one panel, whose sums stay in registers. With only half of the lanes, twice as many features fit.
 
 use crate::panel::{LANES, Lanes};
 use crate::simd::madd;

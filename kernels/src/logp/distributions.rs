@@ -1,4 +1,7 @@
 //! Online softmax over chunks of logits on CPU or GPU tensors, forward and backward.
+//!
+//! A *chunk* is a range of the vocabulary. Each row keeps its largest scaled logit so far, its *top*, and sums of
+//! exponentials relative to it. To *fold* a chunk is to add it to these sums, which are rescaled if the top rises.
 
 use tch::{Kind, Tensor};
 
@@ -65,6 +68,7 @@ impl Distributions {
                     unsafe { (&mut tops.slice(row, 1)[0], [0, 1, 2].map(|i| &mut sums.slice(i * rows + row, 1)[0])) };
                 let logits = &logits[row * width..][..width];
                 fold(logits, scale, [top, sum, weighted_sum]);
+                // A target outside this chunk adds nothing; a negative offset wraps to an index that is out of range.
                 *target += logits.get((targets[row] - first) as usize).map_or(0.0, |x| f64::from(x * scale));
             }
         });

@@ -1,4 +1,7 @@
 //! Grouped GEMMs on a GPU: launchers of the tensor-core kernels, and libtorch's `_grouped_mm`.
+//!
+//! The rows of `x` are sorted by expert, and `ends` has one past each expert's last row. A grouped GEMM multiplies each
+//! expert's rows by that expert's matrix, all in one launch. `depth` is the inner dimension.
 
 use tch::{Kind, Tensor};
 
@@ -82,6 +85,10 @@ impl Direction {
 }
 
 impl DeviceOrder {
+    /// Multiplies each row of `x` by its expert's matrix, and adds the result to `onto` if given.
+    ///
+    /// It takes the first implementation that applies: the decoding kernel that reads NF4 weights directly, libtorch's
+    /// `_grouped_mm`, or a bf16 kernel.
     pub fn product(
         &self,
         direction: Direction,
@@ -125,6 +132,7 @@ impl DeviceOrder {
         Ok(out)
     }
 
+    /// Adds `d_yᵀ x` of each expert's rows to that expert's part of `d_weights`.
     pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), KernelError> {
         let outputs = d_y.size()[1];
         let inputs = x.size()[1];
@@ -173,7 +181,8 @@ impl DeviceOrder {
         Ok((out, arguments))
     }
 
-    /// A grid that covers `out` whatever the routing: each expert has at most one partial tile, and a tile has a row.
+    /// A grid that covers `out` whatever the routing, which the host does not know. Beside the full tiles of rows, each
+    /// expert has at most one partial tile, and there are never more tiles than rows.
     fn grid(&self, TiledKernel { tile, .. }: &TiledKernel, out: &Tensor) -> [usize; 3] {
         let rows = self.rows() as usize;
         let row_tiles = (rows / tile[0] + self.experts as usize).min(rows);

@@ -1,4 +1,8 @@
 //! Launchers of the CUDA kernels that sort token copies by expert and move rows between the two orders.
+//!
+//! A token has one *copy* for each of the k experts that it selects: copy `token · k + choice`. The copies that go to
+//! this rank's (*local*) experts are sorted by expert, and a copy's index in that order is its *row*. The methods
+//! implement those of [`Dispatch`](super::Dispatch) with the same names.
 
 use std::ops::Range;
 

@@ -1,4 +1,8 @@
 //! The plain MoE dispatch: libtorch's ops and one GEMM per expert, with the experts' token counts on the host.
+//!
+//! A token has one *copy* for each of the k experts that it selects: copy `token · k + choice`. The copies that go to
+//! this rank's (*local*) experts are sorted by expert, and a copy's index in that order is its *row*. The methods
+//! implement those of [`Dispatch`](super::Dispatch) with the same names.
 
 use std::ops::Range;
 
@@ -88,6 +92,7 @@ impl HostOrder {
 
         let expert_product = |(expert, first, count)| product(&x.narrow(0, first, count), &right(expert), x.kind());
         match &self.segments().map(expert_product).collect::<Vec<_>>()[..] {
+            // No local expert has rows. An empty product gives a result of the right width.
             [] => expert_product((0, 0, 0)),
             parts => Tensor::cat(parts, 0),
         }

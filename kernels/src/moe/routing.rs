@@ -95,6 +95,7 @@ impl Routes {
         let tokens = logits.size()[0];
         let device = logits.device();
         let (groups, top_groups) = match rule.scoring {
+            // Zero groups tell the kernel to use a softmax.
             Scoring::Softmax => (0, 0),
             Scoring::Sigmoid { groups, top_groups } => (groups, top_groups),
         };

@@ -115,6 +115,7 @@ impl Nf4 {
                 let scale = weights.iter().map(|w| w.abs()).max_by(f32::total_cmp).unwrap_or(0.0);
                 out[..4].copy_from_slice(&scale.to_le_bytes());
                 for (i, weight) in weights.iter().enumerate() {
+                    // The index of the nearest level is the number of midpoints below the scaled weight.
                     let level = midpoints.iter().filter(|b| weight / scale > **b).count();
                     out[4 + i / 2] |= (level as u8) << (4 * (i % 2));
                 }
@@ -123,8 +124,8 @@ impl Nf4 {
         self.blocks.copy_(&host);
     }
 
-    /// The address and the layout of the blocks, for a kernel that reads words of eight weights. None unless the columns are
-    /// whole words on a GPU.
+    /// The address and the layout of the blocks, for a kernel that reads eight weights at a time as one 32-bit word.
+    /// `None` unless the blocks are on a GPU, and the columns start and end at multiples of eight.
     pub(crate) fn words(&self) -> Option<(u64, Nf4Layout)> {
         let layout =
             Nf4Layout { pitch: self.blocks.size()[1], skipped: (self.columns.start % BLOCK) as i64, levels: LEVELS };

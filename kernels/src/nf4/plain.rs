@@ -14,6 +14,7 @@ pub(super) fn expand(weights: &Nf4, out: &mut Tensor) {
     let columns = weights.columns.len();
 
     for (blocks, mut out) in weights.blocks.split(ROWS, 0).iter().zip(out.split(ROWS, 0)) {
+        // A block is an f32 scale in four bytes, then two 4-bit codes per byte, the first in the lower bits.
         let blocks = blocks.unflatten(1, [-1, BYTES as i64]);
         let scales = blocks.narrow(2, 0, 4).copy().view_dtype(Kind::Float);
         let pairs = blocks.narrow(2, 4, BLOCK as i64 / 2).to_kind(Kind::Int64);

@@ -98,6 +98,8 @@ impl Variant {
     }
 }
 
+/// The CPU's backward pass: accumulates into `d_x`, and returns the gradients of weight and bias, concatenated. Each
+/// chunk of rows has its own partial sums, which are added in order, so the result does not depend on threads.
 fn backward(rule: &Norm, x: &Tensor, weight: &[f32], d_y: &Tensor, d_x: &mut Tensor) -> Vec<f32> {
     let width = weight.len();
     let chunk_rows = rows_per_chunk(width);

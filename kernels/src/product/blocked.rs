@@ -1,5 +1,12 @@
 //! Cache-blocked GEMM (Goto and van de Geijn, 2008): both operands are packed into panels, from which a microkernel
 //! computes tiles. The summation order depends only on the depth, not on threads or on the other rows.
+//!
+//! Both operands are `[rows, depth]`, where the *depth* is the inner dimension and a *term* is one index of it. A
+//! 32-bit *word* holds `TERMS` terms: one f32 or two bf16.
+//!
+//! The work is divided at three sizes. A *block* of rows and terms is packed at once. A *chunk* of its rows is a
+//! thread's work item. A *panel* is `R` rows of `a` or `C` rows of `b`, stored as *steps* of one word per row, and two
+//! panels give an `R × C` *tile* of the output.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -130,6 +137,7 @@ impl<E: WeightElement> Operand<'_, E> {
         out
     }
 
+    /// Packs a block of rows and terms into `buffer`, one chunk of rows per work item.
     fn packed<'r, const TERMS: usize, const N: usize>(
         &self,
         rows: Range<usize>,
@@ -185,6 +193,7 @@ impl<const R: usize, const C: usize> Output<'_, R, C> {
         for (columns, b) in right.panels() {
             for (rows, a) in left.panels() {
                 let corner = rows.start * self.pitch + columns.start;
+                // The addend as the microkernel takes it: null for zeros, and `None` for bf16, which it cannot read.
                 let from = match self.from {
                     None => Some(std::ptr::null_mut()),
                     Some(Reals::F32(from)) => Some(from.pointer(corner)),

@@ -100,6 +100,7 @@ impl<'a, E: WeightElement> Operand<'a, E> {
         std::array::from_fn(|n| &self.elements[(rows.start + n).min(rows.end - 1) * self.row_stride..][terms.clone()])
     }
 
+    /// [`Operand::pack`] for an operand whose rows are contiguous, with one term per word.
     fn pack_rows<const N: usize>(&self, rows: Range<usize>, terms: &Range<usize>, buffer: &mut [[f32; N]]) {
         for (rows, panel) in ranges(rows, N).zip(buffer.chunks_exact_mut(terms.len())) {
             let sources = self.sources::<N>(&rows, terms);
@@ -113,6 +114,8 @@ impl<'a, E: WeightElement> Operand<'a, E> {
         }
     }
 
+    /// [`Operand::pack`] for an operand whose columns are contiguous. Each step of all panels is filled from one
+    /// column, or from two for pairs of bf16.
     #[inline(always)]
     fn pack_columns<const TERMS: usize, const N: usize>(
         &self,
@@ -138,8 +141,8 @@ impl<'a, E: WeightElement> Operand<'a, E> {
                 _ => f32::from_bits(first.value().to_bits() >> 16 | last.value().to_bits() & second_term_mask),
             };
 
-            let (firsts, first) = first.as_chunks::<N>();
-            let (lasts, last) = last.as_chunks::<N>();
+            let (firsts, first_rest) = first.as_chunks::<N>();
+            let (lasts, last_rest) = last.as_chunks::<N>();
             for (panel, (first, last)) in firsts.iter().zip(lasts).enumerate() {
                 let mut step = [0.0; N];
                 for n in 0..N {
@@ -148,10 +151,11 @@ impl<'a, E: WeightElement> Operand<'a, E> {
                 buffer[panel * steps + k] = step;
             }
 
-            if !first.is_empty() {
+            // The remaining rows form a partial panel.
+            if !first_rest.is_empty() {
                 let step = &mut buffer[firsts.len() * steps + k];
                 *step = [0.0; N];
-                for (to, (first, last)) in step.iter_mut().zip(first.iter().zip(last)) {
+                for (to, (first, last)) in step.iter_mut().zip(first_rest.iter().zip(last_rest)) {
                     *to = word(*first, *last);
                 }
             }

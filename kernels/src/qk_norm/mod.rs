@@ -100,6 +100,7 @@ impl QkNormRope<'_> {
         self.weights[0].numel() as i64
     }
 
+    /// Half the rotary dimension: the number of rotated pairs per head. It is 0 without RoPE.
     fn half(&self) -> i64 {
         self.angles.map_or(0, |[cos, _]| cos.size()[1])
     }
@@ -110,6 +111,7 @@ impl QkNormRope<'_> {
         self.rule.kind == NormKind::Rms && dim % 4 == 0 && half % 4 == 0 && (2 * half..=MAX_DIM).contains(&dim)
     }
 
+    /// One warp per query head of each row, up to [`MAX_BLOCKS`]. The second axis separates queries from keys.
     fn grid(&self, x: &Tensor) -> [usize; 3] {
         let heads = x.size()[0] * self.heads[0];
         [((heads + WARPS - 1) / WARPS).min(MAX_BLOCKS) as usize, 2, 1]

@@ -1,5 +1,9 @@
 //! Fused QK norm, RoPE and KV cache write on a GPU: the counterpart of the CPU's [`store`](crate::attention::store), with the
 //! norm before it.
+//!
+//! A *row* is a sequence of the batch, which gets one new token per step. A *slot* of the cache holds the keys and
+//! values of one sequence, in pages. The host computes each row's cache offsets once for several steps, and the kernel
+//! advances them by a step counter on the GPU, so that a CUDA graph can be replayed without new arguments.
 
 use tch::Device;
 
@@ -97,11 +101,11 @@ struct StoreArguments {
 }
 
 impl SlotMapping {
-    /// Maps `steps` steps: `places` are the tokens of the first, and every step advances each row by one position. No two
-    /// tokens end their own span at the same position of one slot.
-    pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> Result<Self, KernelError> {
-        let mut mapping = SlotMapping::idle(slots.shape(), places.len(), device)?;
-        mapping.refill(slots, places, steps)?;
+    /// Maps `steps` decoding steps. `tokens` has each row's token at the first step, and every step advances each row
+    /// by one position. No two tokens may be written to the same position of one slot.
+    pub fn new(slots: &PagedLayout, tokens: &[TokenSlot], steps: usize, device: Device) -> Result<Self, KernelError> {
+        let mut mapping = SlotMapping::idle(slots.shape(), tokens.len(), device)?;
+        mapping.refill(slots, tokens, steps)?;
         Ok(mapping)
     }
 
@@ -117,14 +121,14 @@ impl SlotMapping {
     }
 
     /// Remaps the first rows, as [`SlotMapping::new`] does; the others are idle. Captured CUDA graphs stay valid.
-    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<(), KernelError> {
+    pub fn refill(&mut self, slots: &PagedLayout, tokens: &[TokenSlot], steps: usize) -> Result<(), KernelError> {
         let later_steps = steps.saturating_sub(1);
         let mut entries = Vec::with_capacity(1 + PLACE_FIELDS * self.rows);
         entries.push(steps as i64);
 
-        for place in places {
-            let slot = place.own.slot;
-            let len = place.own.len;
+        for token in tokens {
+            let slot = token.own.slot;
+            let len = token.own.len;
             slots.check(slot, len + later_steps)?;
             let Some(position) = len.checked_sub(1) else {
                 return Err(KernelError::invalid(format!("the span of a new token in slot {slot} is empty")));
@@ -132,21 +136,24 @@ impl SlotMapping {
             let first = slots.element(slot, 0, position);
             let next_head = slots.element(slot, 1, position);
 
+            // The kernel gets the offsets of two pages per row, so the steps may cross one page boundary at most.
             let page = slots.pages.size();
             let left_in_page = page - position % page;
             if steps > left_in_page + page {
                 return Err(KernelError::invalid(format!("{steps} steps go beyond the next page of {page} positions")));
             }
+            // If the steps stay on this page, the next may not exist. The offset is then unused, and any reserved
+            // position will do.
             let next_page = slots.element(slot, 0, position + left_in_page.min(later_steps));
-            entries.extend([place.position, first, next_head - first, left_in_page, next_page].map(|n| n as i64));
+            entries.extend([token.position, first, next_head - first, left_in_page, next_page].map(|n| n as i64));
         }
 
-        if places.len() > self.rows {
-            return Err(KernelError::invalid(format!("{} tokens exceed the {} rows", places.len(), self.rows)));
+        if tokens.len() > self.rows {
+            return Err(KernelError::invalid(format!("{} tokens exceed the {} rows", tokens.len(), self.rows)));
         }
         entries.resize(1 + PLACE_FIELDS * self.rows, 0);
         self.table.refill(&entries)?;
-        self.positions = places.iter().map(|p| p.position + steps).max().unwrap_or(0);
+        self.positions = tokens.iter().map(|token| token.position + steps).max().unwrap_or(0);
         self.cache_len = slots.len();
         Ok(())
     }

@@ -97,7 +97,8 @@ impl Requests {
         let mut last_banned: &[u32] = &[];
 
         for request in requests {
-            // Most requests ban the same tokens as the previous one.
+            // Banned tokens are stored as ranges of ids: 3, 4, 5, 9 becomes [3, 6], [9, 10]. Most requests ban the same
+            // tokens as the previous one, and share its ranges.
             if request.banned != last_banned {
                 first_ban = bans.len();
                 last_banned = request.banned;
@@ -173,7 +174,8 @@ impl Requests {
     }
 }
 
-/// Decodes one entry of a [`History`].
+/// Decodes one entry of a [`History`]. A negative token is an error code: −1 if no token was left, and `−2 − id` if the
+/// logit of token `id` was NaN or +∞.
 pub fn drawn(token: i64, logp: f32) -> Result<Draw, SampleError> {
     match u32::try_from(token) {
         Ok(token) => Ok(Draw { token, logp }),

@@ -2,6 +2,10 @@
 //!
 //! Filters apply in Hugging Face's order: banned tokens, temperature, top-k, top-p, min-p. The draw is the inverse CDF in
 //! vocabulary order, accumulated in f64, at one uniform number.
+//!
+//! A token's *weight* is its unnormalised probability, `exp((logit − top) / temperature)`, where *top* is the largest
+//! logit. Filters set weights to 0. Weights are also summed per *block* of tokens, so that a draw can skip whole
+//! blocks.
 
 pub mod gpu;
 pub mod plain;
@@ -225,16 +229,19 @@ impl Scratch {
     /// Zeroes the weights of banned tokens; the weights start at token id `first`.
     fn exclude(&mut self, first: usize, banned: &[u32]) {
         // Adjacent bans, as in vocabulary padding, share a block, which is summed once.
-        let mut dirty_block = None;
+        let mut dirty_block: Option<usize> = None;
         for index in banned.iter().filter_map(|&t| (t as usize).checked_sub(first)) {
             let Some(weight) = self.weights.get_mut(index) else {
                 continue;
             };
             *weight = 0.0;
             let block = index / BLOCK;
-            if let Some(previous) = dirty_block.replace(block).filter(|previous| *previous != block) {
+            if let Some(previous) = dirty_block
+                && previous != block
+            {
                 self.resum_block(previous);
             }
+            dirty_block = Some(block);
         }
         if let Some(last) = dirty_block {
             self.resum_block(last);
@@ -264,8 +271,8 @@ impl Scratch {
         }
 
         let total = self.total();
-        // Tokens below this weight have less than 1 − p together: they are outside the kept set. With top-k the
-        // total shrinks by an unknown amount, so all are candidates.
+        // To sort fewer tokens, drop those that top-p cannot keep: all tokens below this threshold together have less
+        // than 1 − p of the total. With top-k, that total is not known yet, so no token is dropped.
         let threshold = match (top_k, top_p) {
             (None, Some(p)) => (1.0 - p) * total / self.weights.len() as f64,
             _ => 0.0,

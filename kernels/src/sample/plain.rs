@@ -13,6 +13,7 @@ const ROWS: usize = 16;
 pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule) -> [Tensor; 2] {
     let device = logits.device();
     let vocabulary = logits.size()[1];
+    // Draws for a batch of requests that are either all sampled here, or all left to another rank and set to 0.
     let draw = |requests: &[StepRequest]| {
         if !requests[0].is_sampled() {
             return [Kind::Int64, Kind::Float]
@@ -72,6 +73,7 @@ fn filtered(mut weights: Tensor, rule: &Rule) -> Tensor {
         }
         if let Some(p) = top_p {
             let sums = sorted.cumsum(1, Kind::Double);
+            // A token is dropped if the likelier ones already reach p. The likeliest token is always kept.
             let is_beyond = (&sums - &sorted).ge_tensor(&(sums.narrow(1, -1, 1) * p));
             let _ = is_beyond.narrow(1, 0, 1).zero_();
             sorted = sorted.masked_fill(&is_beyond, 0.0);

@@ -33,9 +33,13 @@ impl VocabShard<'_> {
         self.requests.par_iter().map(top).collect()
     }
 
-    /// Two numbers per request, given the largest logits of whole rows: the shard's total weight, and a value that selects the
-    /// shard with the token. That is the weight of allowed tokens for sampling, the largest allowed logit for greedy decoding,
-    /// and for a row without a distribution 1 if this shard has the offending logit.
+    /// Returns two numbers per request, given `tops`, the largest logits over all shards.
+    ///
+    /// The first is this shard's total *weight*: the sum of `exp((logit − top) / temperature)`.
+    ///
+    /// The second decides which shard makes the draw. In sampling, it is the weight of the tokens that are not banned.
+    /// In greedy decoding, it is their largest logit. If the row's top is not finite, it is 1 on a shard with a logit
+    /// of NaN or +∞, and 0 on the others.
     pub fn weights(&self, tops: &[f32]) -> Vec<f64> {
         let requests = self.requests.par_iter().zip(tops);
         let weights = requests.map_init(Scratch::default, |scratch, (request, &top)| {

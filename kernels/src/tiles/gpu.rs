@@ -1,4 +1,8 @@
 //! Launchers of the CUDA kernels for strided tile copies and EMA updates.
+//!
+//! A *tile* is a strided block of a flat buffer. The source and the destination are the two *sides* of a copy, and each
+//! is read as one *sequence*, tile after tile and row after row. A *word* is the unit that a thread handles at once: up
+//! to 16 bytes in a copy, and one element in an EMA update.
 
 use tch::{Device, Kind, Tensor};
 

@@ -62,15 +62,15 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
         return gpu::move_tiles(from, from_tiles, to, to_tiles);
     }
 
-    let size = from.kind().elt_size_in_bytes();
+    let element_size = from.kind().elt_size_in_bytes();
     let from = Bytes::of(from)?;
     let to = Bytes::of(to)?;
     if from.start < to.start + to.len && to.start < from.start + from.len {
         return Err(KernelError::invalid("expected two buffers, found two views of the same memory"));
     }
-    let source = Sequence::new(from_tiles, size, from.len)?;
-    let target = Sequence::new(to_tiles, size, to.len)?;
-    check_copyable(&source, &target, size)?;
+    let source = Sequence::new(from_tiles, element_size, from.len)?;
+    let target = Sequence::new(to_tiles, element_size, to.len)?;
+    check_copyable(&source, &target, element_size)?;
 
     // SAFETY: `of` found a live buffer of this address and length; `from` is borrowed and `to` is another one.
     let bytes = unsafe { std::slice::from_raw_parts(from.start as *const u8, from.len) };
@@ -88,12 +88,12 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
 }
 
 /// Fails unless `source` can be written to `target`, both in bytes.
-fn check_copyable(source: &Sequence, target: &Sequence, size: usize) -> Result<(), KernelError> {
+fn check_copyable(source: &Sequence, target: &Sequence, element_size: usize) -> Result<(), KernelError> {
     if source.len() != target.len() {
         return Err(KernelError::invalid(format!(
             "tiles of {} elements do not fill tiles of {}",
-            source.len() / size,
-            target.len() / size
+            source.len() / element_size,
+            target.len() / element_size
         )));
     }
     target.check_disjoint()
@@ -143,8 +143,8 @@ struct ByteTile {
 
 impl ByteTile {
     /// The tile in bytes, which must lie in a buffer of `capacity` bytes; `None` if it is empty.
-    fn of(tile: &Tile, size: usize, capacity: usize) -> Result<Option<Self>, KernelError> {
-        let bytes = |elements: i64| usize::try_from(elements).ok()?.checked_mul(size);
+    fn of(tile: &Tile, element_size: usize, capacity: usize) -> Result<Option<Self>, KernelError> {
+        let bytes = |elements: i64| usize::try_from(elements).ok()?.checked_mul(element_size);
         let strided = || {
             Some(ByteTile {
                 at: bytes(tile.at)?,
@@ -154,7 +154,7 @@ impl ByteTile {
             })
         };
         let out_of_bounds =
-            || KernelError::invalid(format!("{tile:?} is not in a buffer of {} elements", capacity / size));
+            || KernelError::invalid(format!("{tile:?} is not in a buffer of {} elements", capacity / element_size));
         let strided = strided().ok_or_else(out_of_bounds)?;
         if strided.rows == 0 || strided.columns == 0 {
             return Ok(None);
@@ -195,8 +195,8 @@ impl ByteTile {
             // Tiles of one matrix: the first row of `other` begins in `row` of this one and may end in the next.
             let row = (other.at - self.at) / self.pitch;
             let column = (other.at - self.at) % self.pitch;
-            return row < self.rows && column < self.columns
-                || row + 1 < self.rows && column + other.columns > self.pitch;
+            let starts_inside = row < self.rows && column < self.columns;
+            return starts_inside || (row + 1 < self.rows && column + other.columns > self.pitch);
         }
 
         // Different pitches: walk the rows of both tiles in address order.
@@ -222,8 +222,8 @@ struct Sequence {
 }
 
 impl Sequence {
-    fn new(tiles: &[Tile], size: usize, capacity: usize) -> Result<Self, KernelError> {
-        let tiles = tiles.iter().map(|tile| ByteTile::of(tile, size, capacity));
+    fn new(tiles: &[Tile], element_size: usize, capacity: usize) -> Result<Self, KernelError> {
+        let tiles = tiles.iter().map(|tile| ByteTile::of(tile, element_size, capacity));
         let tiles: Vec<ByteTile> = tiles.filter_map(Result::transpose).collect::<Result<_, _>>()?;
         let mut starts = vec![0];
         for tile in &tiles {

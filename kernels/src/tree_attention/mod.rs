@@ -2,6 +2,10 @@
 //!
 //! A work item is one branch at one KV head. It takes a few queries at a time, so scores never leave the cache, and the
 //! backward pass recomputes them, as in FlashAttention.
+//!
+//! A *branch* is a run of packed tokens of one sequence, such as a response, and its *prefix* is the earlier tokens
+//! that it attends to, such as the prompt. Branches share prefixes, so the backward pass adds up the prefixes'
+//! gradients in a second phase.
 
 #[cfg(test)]
 mod tests;
@@ -63,7 +67,8 @@ struct AttentionInputs<'a> {
 }
 
 impl TreeAttention {
-    /// `branches` are contiguous: from row 0 on, or from any row of keys and values that are passed as `gathered`.
+    /// Each branch must start at the row where the previous one ends. The first starts at row 0, except under context
+    /// parallelism: rows then count within the gathered keys and values, and this rank's may start anywhere.
     pub fn new(shape: AttentionShape, rule: ScoreConfig, branches: &[Branch]) -> TreeAttention {
         let first = branches.first().map_or(0, |branch| branch.tokens.start);
         let end = branches.iter().fold(first, |end, branch| {
@@ -112,6 +117,7 @@ impl TreeAttention {
 
         let mut d_gathered = gathered.map(|kv| Tensor::zeros(kv.size(), tch::kind::FLOAT_CPU));
         let d_qkv = written(&qkv.size(), qkv.kind(), |d_qkv| {
+            // The gradients of gathered keys and values go to `d_gathered`, so nothing else writes their columns here.
             if gathered.is_some() {
                 d_qkv.fill(0.0);
             }
@@ -141,14 +147,15 @@ impl TreeAttention {
         (d_qkv, d_gathered)
     }
 
-    /// The columns of a head among those of the keys and then of the values.
+    /// The columns of one head's keys or values. `head` counts the key heads first, so `kv_heads + h` selects the
+    /// values of head `h`.
     fn kv_columns(&self, head: usize, inputs: AttentionInputs) -> Columns {
-        let queries = inputs.gathered.map_or(self.out_width(), |_| 0);
+        let query_columns = if inputs.gathered.is_some() { 0 } else { self.out_width() };
         Columns {
             first_row: 0,
-            first: queries + head * self.shape.dim,
+            first: query_columns + head * self.shape.dim,
             count: self.shape.dim,
-            pitch: queries + 2 * self.shape.kv_heads * self.shape.dim,
+            pitch: query_columns + 2 * self.shape.kv_heads * self.shape.dim,
         }
     }
 
@@ -309,6 +316,7 @@ impl<'a> WorkItem<'a> {
         })
     }
 
+    /// Computes the attention probabilities of some of the branch's tokens, with a row per token and query head.
     fn query_block(&self, tokens: &Range<usize>) -> QueryBlock {
         let dim = self.attention.shape.dim;
         let rule = self.attention.rule;
@@ -326,6 +334,7 @@ impl<'a> WorkItem<'a> {
         if let Some(cap) = rule.cap {
             scores.iter_mut().for_each(|x| *x = (*x * scale / cap).tanh());
             d_caps = scores.iter().map(|x| 1.0 - x * x).collect();
+            // The scores now hold only the tanh. The softmax applies the cap as its scale.
             scale = cap;
         }
 

@@ -47,14 +47,16 @@ impl<'a> Endpoint<'a> {
     /// It listens on all interfaces if other ranks know the machine by an address that it does not have: a host name that
     /// resolves to loopback here, as on Debian, or an address that is forwarded to this machine.
     pub(super) fn listen(&self) -> std::io::Result<(TcpListener, IpAddr)> {
-        let is_exact = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
+        let is_literal_or_localhost = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
         let resolved = (self.host, self.port).to_socket_addrs().into_iter().flatten();
         let is_local_only = |ip: IpAddr| ip.is_loopback() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
 
-        for address in resolved.filter(|address| is_exact || !is_local_only(address.ip())) {
+        for address in resolved.filter(|address| is_literal_or_localhost || !is_local_only(address.ip())) {
             match TcpListener::bind(address) {
-                Err(error) if error.kind() != ErrorKind::AddrInUse => {}
-                bound => return Ok((bound?, address.ip())),
+                Ok(listener) => return Ok((listener, address.ip())),
+                Err(error) if error.kind() == ErrorKind::AddrInUse => return Err(error),
+                // The address may not be one of this machine's, so try the next.
+                Err(_) => {}
             }
         }
 
@@ -93,11 +95,11 @@ impl<'a> Endpoint<'a> {
 }
 
 /// Whether an endpoint neither accepts nor refuses a connection. A rank 0 that is merely late refuses; a firewall does not.
-pub fn is_silent(meet: &str, timeout: Duration) -> bool {
+pub fn is_silent(rendezvous_address: &str, timeout: Duration) -> bool {
     let is_silent = |address| {
         TcpStream::connect_timeout(&address, timeout).is_err_and(|e| e.kind() != ErrorKind::ConnectionRefused)
     };
-    meet.to_socket_addrs().is_ok_and(|mut addresses| addresses.all(is_silent))
+    rendezvous_address.to_socket_addrs().is_ok_and(|mut addresses| addresses.all(is_silent))
 }
 
 /// The address that this rank advertises to its peers: `local_address`, unless they cannot reach that one.

@@ -1,4 +1,7 @@
 //! [`Control`] over gloo: a connection of its own to the store, and the groups that can be aborted.
+//!
+//! gloo can neither report a dead peer nor abort a group. Both are done here by posting a receive with a tag that no
+//! rank sends: it fails when the peer's connection closes, and letting it time out closes the group's connections.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -45,7 +48,9 @@ impl GlooControl {
         }
     }
 
-    /// Registers a group in which this rank is member `group_rank` of `size`.
+    /// Registers a group so that it can be aborted. This rank is member `group_rank` of `size`.
+    ///
+    /// For the checkpoint group, which has all ranks, it also starts a thread that watches for the next rank's death.
     pub(super) fn register(
         &self,
         traffic: Traffic,
@@ -62,8 +67,8 @@ impl GlooControl {
             );
             let lost = self.lost.clone();
             std::thread::spawn(move || {
-                let waited = message.as_ref().map(|message| message.wait(FOREVER));
-                lost.store(!matches!(waited, Ok(Ok(()))), Ordering::SeqCst);
+                let is_received = message.as_ref().is_ok_and(|message| message.wait(FOREVER).is_ok());
+                lost.store(!is_received, Ordering::SeqCst);
                 // The message holds the group, which must not be torn down by this thread while the process exits.
                 std::mem::forget(message);
             });
@@ -122,8 +127,9 @@ impl Abortable {
         let never_sent = Tensor::from(0i64);
         for other in &self.others {
             let message = lock(&process_group).receive(&never_sent, *other, tag);
-            // A connection that is closed already fails without a timeout.
-            if message.and_then(|message| message.wait(Duration::from_millis(1))).is_err_and(|error| error.timed_out) {
+            let outcome = message.and_then(|message| message.wait(Duration::from_millis(1)));
+            // One timeout is enough. A connection that is closed already fails without one, so try the next member.
+            if outcome.is_err_and(|error| error.timed_out) {
                 return;
             }
         }

@@ -26,7 +26,8 @@ const FIRST_PART_TAG: i32 = 2;
 /// No message has this tag or a larger one.
 pub(super) const UNUSED_TAGS: i32 = FIRST_PART_TAG + (1 << 30);
 
-/// The tag of a collective's shard. It derives from the size, so shards of different sizes never match: gloo would abort.
+/// The tag of a collective's shard, which is derived from its size in bytes. gloo aborts the process if a message is
+/// larger than its receive buffer; with this tag, such a send and receive do not match in the first place.
 fn part_tag(part: &Tensor) -> i32 {
     FIRST_PART_TAG + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
 }
@@ -51,7 +52,7 @@ pub(crate) struct GlooGroup {
     pub(super) detached: Arc<DetachedSends>,
     pub(crate) sequence: Arc<Sequence>,
     /// The endpoint of the run's store.
-    pub(super) meet: String,
+    pub(super) store_address: String,
     /// The prefix of this group's keys in the store.
     pub(crate) prefix: String,
 }
@@ -104,7 +105,7 @@ impl Drop for SendGuard {
 impl GlooGroup {
     /// A new connection to the run's store, whose waits block no other.
     pub(crate) fn connect_to_store(&self, timeout: Duration) -> Result<Store> {
-        super::another_connection(&self.meet, timeout)
+        super::another_connection(&self.store_address, timeout)
     }
 
     /// Locks the group. Never held during a wait: the awaited member may need what another thread sends.
@@ -112,22 +113,23 @@ impl GlooGroup {
         lock(&self.process_group)
     }
 
-    /// Sends a clear-to-send message, which only [`GlooGroup::wait_ready`] receives.
-    pub(crate) fn signal_ready(&self, numbers: &Tensor, to: usize) -> Result<()> {
-        let message = self.process_group().send(numbers, to, READY_TAG)?;
+    /// Tells group rank `to` that this rank is ready for its next NCCL send. Only [`GlooGroup::wait_ready`] receives
+    /// this clear-to-send message.
+    pub(crate) fn signal_ready(&self, header: &Tensor, to: usize) -> Result<()> {
+        let message = self.process_group().send(header, to, READY_TAG)?;
         self.detached.keep(message);
         Ok(())
     }
 
     /// Waits for the next clear-to-send message, without a timeout.
-    pub(crate) fn wait_ready(&self, numbers: &Tensor, from: usize) -> Result<()> {
-        let message = self.process_group().receive(numbers, from, READY_TAG)?;
+    pub(crate) fn wait_ready(&self, header: &Tensor, from: usize) -> Result<()> {
+        let message = self.process_group().receive(header, from, READY_TAG)?;
         message.wait(MAX_TIMEOUT).map_err(|error| error.waiting_for(self.members[from]))
     }
 
     /// Starts an all-to-all: sends `outgoing(member)` to each other member, and receives from it into `incoming(member)`.
     ///
-    /// In step `s` every rank sends to the one `s` group ranks on, so that all links carry the same load.
+    /// In step `s` every rank sends to the member `s` positions after it, so that all links carry the same load.
     fn exchange(&self, outgoing: impl Fn(usize) -> Tensor, incoming: impl Fn(usize) -> Tensor) -> Result<Exchange> {
         let group = self.process_group();
         let size = self.members.len();
@@ -204,6 +206,7 @@ impl Exchange {
     }
 }
 
+/// Reduces the flat `operands` element-wise into `result`, one cache-sized block at a time.
 fn combine_into(result: &Tensor, operands: &[Tensor], how: Combine) {
     for block in 0..result.numel().div_ceil(CACHE_BLOCK) {
         let parts = operands.iter().map(|tensor| block_of(tensor, block, CACHE_BLOCK));
@@ -246,6 +249,7 @@ impl Group for GlooGroup {
 
         let flat = tensor.detach().view(-1);
         let size = self.members.len();
+        // A small tensor takes one round: every member sends all of it to every other.
         if flat.numel() * (size - 1) <= MAX_DIRECT_ELEMENTS {
             return self.reduce(|_| flat.shallow_clone(), &flat, how);
         }
@@ -321,6 +325,7 @@ impl Group for GlooGroup {
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {
+        // Dropping one bit makes the hash a non-negative i64, which can be negated.
         let hash = (self.sequence.end_call() >> 1) as i64;
         // One reduction gives the largest hash and the negated smallest.
         let extremes = Tensor::from_slice(&[hash, -hash]);

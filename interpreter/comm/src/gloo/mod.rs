@@ -113,18 +113,7 @@ impl Gloo {
 
         let endpoint = Endpoint::parse(meet)?;
         let deadline = Instant::now() + timeout;
-        let (store, local_address) = loop {
-            let (store, local_address) = open_store(config, &endpoint, deadline)?;
-            // After a restart, the previous attempt's rank 0 may still be running.
-            let is_new = store.get(&arrival_key(rank)).is_ok_and(|earlier| earlier.is_none());
-            if is_new || is_child_world() {
-                break (store, local_address);
-            }
-            if Instant::now() + RETRY > deadline {
-                return Err(CommError::new(format!("the run at {meet} has a rank {rank} already")));
-            }
-            thread::sleep(RETRY);
-        };
+        let (store, local_address) = open_fresh_store(config, &endpoint, deadline)?;
 
         store.set(&arrival_key(rank), &local_address.to_string())?;
         let addresses = wait_for_arrivals(&store, ranks, deadline)?;
@@ -154,7 +143,8 @@ impl Gloo {
             store,
         };
 
-        if addresses.iter().any(|address| !address.is_loopback()) {
+        let has_remote_ranks = addresses.iter().any(|address| !address.is_loopback());
+        if has_remote_ranks {
             ports::probe(&gloo, interfaces.is_none().then_some(local_address))?;
         }
         Ok(gloo)
@@ -219,6 +209,8 @@ impl Gloo {
         let sequence = Arc::new(Sequence::new(&prefix, &members, group_rank));
         let process_group = Arc::new(Mutex::new(process_group));
         self.control.register(traffic, &process_group, position);
+        // A save runs on its own thread. Its collectives are not compared by the watchdog, and its waits go to a
+        // separate counter, which `Control::is_waiting` does not read.
         let waiting = match traffic {
             Traffic::Checkpoints => Arc::default(),
             Traffic::Collectives | Traffic::Messages => {
@@ -229,7 +221,7 @@ impl Gloo {
 
         Ok(Membership::Member(GlooGroup {
             sequence,
-            meet: self.meet.clone(),
+            store_address: self.meet.clone(),
             prefix,
             group_rank,
             members,
@@ -314,6 +306,25 @@ fn key_prefix() -> String {
 
 fn is_child_world() -> bool {
     env::var(CHILD_WORLD).is_ok()
+}
+
+/// Calls [`open_store`] until the store belongs to this attempt of the run.
+///
+/// After a restart, the previous attempt's rank 0 may still be serving. Its store is recognised by the record of this
+/// rank's earlier arrival.
+fn open_fresh_store(config: &Rendezvous, endpoint: &Endpoint, deadline: Instant) -> Result<(Store, IpAddr)> {
+    let &Rendezvous { rank, meet, .. } = config;
+    loop {
+        let (store, local_address) = open_store(config, endpoint, deadline)?;
+        let is_new = store.get(&arrival_key(rank)).is_ok_and(|earlier| earlier.is_none());
+        if is_new || is_child_world() {
+            return Ok((store, local_address));
+        }
+        if Instant::now() + RETRY > deadline {
+            return Err(CommError::new(format!("the run at {meet} has a rank {rank} already")));
+        }
+        thread::sleep(RETRY);
+    }
 }
 
 /// Opens the store at the endpoint, which rank 0 serves; also returns this machine's address as seen from there.

@@ -7,10 +7,15 @@ use std::time::Duration;
 use super::Gloo;
 use crate::{CommError, Result};
 
-/// Connection timeout; generous, since the system accepts a connection without the listening process.
+/// Connection timeout. The operating system completes a connection even while the listening process is busy, so only
+/// the network can cause this much delay.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Each rank connects to the next one, and all fail if one cannot. `local_ip` is this rank's address, unless gloo chooses it.
+/// Each rank listens on an ephemeral port and connects to that of the next rank. The ranks then share their results
+/// through the store, so that all fail if one does.
+///
+/// `local_ip` is `None` if gloo chooses the address from an interface name. Such a rank publishes an empty address and
+/// is not probed.
 pub(super) fn probe(gloo: &Gloo, local_ip: Option<IpAddr>) -> Result<()> {
     let listener = local_ip.and_then(|local_ip| TcpListener::bind((local_ip, 0)).ok());
     let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());

@@ -107,8 +107,10 @@ impl Sequence {
         format!("{} {} {running_hash} {last}\n", self.group, entries.count)
     }
 
-    /// This rank's operation at the count of another member's state, if the two sequences differ up to there. A member that is
-    /// ahead is compared by its own watchdog.
+    /// Compares the peer's running hash with the one that this rank had after the same number of operations. If they
+    /// differ, returns this rank's operation at that point.
+    ///
+    /// Returns `None` for the state of another group, and for a peer that is ahead: that peer's watchdog compares.
     fn contradiction(&self, theirs: &State) -> Option<Issued> {
         let entries = lock(&self.entries);
         let behind = usize::try_from(entries.count.checked_sub(theirs.count)?).ok()?;
@@ -134,7 +136,10 @@ fn parse_states(lines: &str) -> Vec<State<'_>> {
     lines.lines().filter_map(state).collect()
 }
 
-/// The peer's operation and ours, if the two ranks deadlock: they differ within a group, or each is ahead in another one.
+/// Detects a deadlock between this rank and a peer, and returns descriptions of the peer's operation and of ours.
+///
+/// Two ranks deadlock if they have issued different collectives in one group, or if each waits for the other in a
+/// different group.
 fn mismatch(sequences: &[Arc<Sequence>], ours: &[State], theirs: &[State]) -> Option<(String, String)> {
     let within_group = theirs.iter().find_map(|state| {
         let operation = sequences.iter().find_map(|sequence| sequence.contradiction(state))?;
@@ -163,7 +168,9 @@ pub(super) fn watch(rank: usize, sequences: &Weak<Sequences>, connect: impl Fn()
         idle_ticks = if lines == previous_lines { idle_ticks + 1 } else { 0 };
         previous_lines = lines;
 
-        if idle_ticks < 2 || !(idle_ticks.is_power_of_two() || idle_ticks.is_multiple_of(LONGEST_INTERVAL)) {
+        let is_comparison_due =
+            idle_ticks >= 2 && (idle_ticks.is_power_of_two() || idle_ticks.is_multiple_of(LONGEST_INTERVAL));
+        if !is_comparison_due {
             continue;
         }
 

@@ -29,7 +29,7 @@ pub(super) struct CommState {
     handle: Handle,
     /// Global ranks of the other members.
     others: Vec<usize>,
-    /// Held during a call.
+    /// Held during each call into NCCL, which allows one call at a time per communicator.
     calls: Mutex<()>,
     in_flight: Mutex<VecDeque<InFlight>>,
 }
@@ -51,7 +51,7 @@ impl Communicator {
         watchdog: &Arc<Watchdog>,
         id: Id,
         (group_rank, members): (usize, &[usize]),
-        blocks: Option<usize>,
+        max_thread_blocks: Option<usize>,
     ) -> Result<Self> {
         watchdog.check()?;
         let mut others = members.to_vec();
@@ -63,7 +63,7 @@ impl Communicator {
         // NCCL waits forever for a missing member. The thread is then abandoned: the run is over.
         thread::spawn(move || {
             let joined = gpu.bind_thread();
-            let _ = sender.send(joined.and_then(|()| Handle::join(id, (group_rank, size), blocks)));
+            let _ = sender.send(joined.and_then(|()| Handle::join(id, (group_rank, size), max_thread_blocks)));
         });
 
         let start = Instant::now();
@@ -91,10 +91,12 @@ impl Communicator {
 /// concurrently, so no peer is left waiting.
 pub(super) fn queue(operations: &[(&Communicator, Operation, &CudaStream)]) -> Result<()> {
     let _calls: Vec<_> = operations.iter().map(|(communicator, ..)| lock(&communicator.state.calls)).collect();
-    // Failures are recorded before communicators are aborted.
+    // An aborted communicator is freed and must not be called. The watchdog records its failure before it aborts, so
+    // this check, made under the locks, detects that case.
     let check = || operations.iter().try_for_each(|(communicator, ..)| communicator.watchdog.check());
     check()?;
 
+    // Record an event before and after each operation, from which the watchdog sees how long it has been running.
     let mut watched = vec![];
     for (communicator, _, stream) in operations {
         // Operations captured into a CUDA graph run later, so their events would mean nothing.

@@ -82,6 +82,7 @@ impl NcclGroup {
         self.watchdog.gpu().holds(tensor)
     }
 
+    /// Whether both tensors are on this rank's GPU. It is an error if only one is.
     fn are_on_gpu(&self, part: &Tensor, whole: &Tensor) -> Result<bool> {
         let on_gpu = self.is_on_gpu(part)?;
         if on_gpu == self.is_on_gpu(whole)? {
@@ -139,6 +140,8 @@ impl NcclGroup {
         Ok(Pending(Box::new(move || collective.wait())))
     }
 
+    /// Enqueues a collective on `stream`, creating the communicator at the first use. It also adds the collective to
+    /// the sequence that members compare to detect mismatches; the callers do so for an all-to-all.
     fn queue_on(&self, operation: Operation, stream: &CudaStream) -> Result<()> {
         let mut communicator = lock(&self.communicator);
         let communicator = match &mut *communicator {
@@ -195,6 +198,7 @@ impl Group for NcclGroup {
             return Ok(());
         }
 
+        // Only a sum of a tensor in the symmetric buffer takes the low-latency kernel. All others go through NCCL.
         let Some(buffer) = self.symmetric.get().filter(|buffer| how == Combine::Sum && buffer.holds(tensor)) else {
             return self.queue(Operation::AllReduce(tensor, how));
         };

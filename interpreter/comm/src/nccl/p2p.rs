@@ -1,12 +1,12 @@
 //! Point-to-point sends and receives between GPUs.
 //!
-//! Each direction between two members has its own communicator, and the sender a thread and a stream for it: no message waits
-//! for another operation, and no operation for a message.
+//! A *link* is one direction between two members. Each link has its own NCCL communicator, and its sender has a thread
+//! and a stream for it, so messages and other operations never wait for each other.
 //!
-//! The receiver sends a clear-to-send, through gloo, when its stream reaches the receive, and only then does the sender's GPU
-//! begin. An unmatched send would occupy a GPU, and CUDA sometimes synchronises the device, as when it frees memory: the sender
-//! could deadlock with a receiver that waits for it. For the same reason a receiver posts all receives that it has cleared at
-//! once, each on its own stream.
+//! An NCCL send occupies the GPU until it is received, and CUDA sometimes waits for the whole device, as when it frees
+//! memory. A rank that sent too early could thus deadlock with a receiver that still waits for it. So the sender starts
+//! only on a *clear-to-send*: a gloo message by which the receiver says that its stream has reached the receive. For
+//! the same reason, a receiver posts all the receives that it has cleared at once, each on its own stream.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
@@ -27,7 +27,7 @@ use crate::{CommError, Group, Result, Sending};
 /// Most thread blocks (CTAs) per message: enough to saturate the links between two GPUs, and few beside concurrent computation.
 const BLOCKS: usize = 4;
 
-/// Ranks within a channel's communicator.
+/// Ranks within a link's communicator.
 const SENDER: usize = 0;
 const RECEIVER: usize = 1;
 
@@ -69,14 +69,15 @@ struct SendRequest {
 
 impl Link {
     /// The peer's global rank.
-    fn rank(&self) -> usize {
+    fn peer_rank(&self) -> usize {
         self.gloo.members()[self.other]
     }
 
-    fn join(&self, id: Id, group_rank: usize) -> Result<Communicator> {
-        let mut ranks = [self.gloo.members()[self.gloo.group_rank()]; 2];
-        ranks[1 - group_rank] = self.rank();
-        Communicator::join(&self.watchdog, id, (group_rank, &ranks), Some(BLOCKS))
+    /// Creates the link's communicator, in which this rank's `role` is [`SENDER`] or [`RECEIVER`].
+    fn join(&self, id: Id, role: usize) -> Result<Communicator> {
+        let own_rank = self.gloo.members()[self.gloo.group_rank()];
+        let ranks = if role == SENDER { [own_rank, self.peer_rank()] } else { [self.peer_rank(), own_rank] };
+        Communicator::join(&self.watchdog, id, (role, &ranks), Some(BLOCKS))
     }
 
     /// The stream on which a message is written or read.
@@ -100,7 +101,7 @@ impl Link {
 
         let sent = bytes(&request.tensor);
         if expected != sent {
-            let rank = self.rank();
+            let rank = self.peer_rank();
             let error = CommError::invalid(format!("rank {rank} expects {expected} bytes but was sent {sent}"));
             self.watchdog.fail(error.clone());
             return Err(error);
@@ -146,7 +147,8 @@ impl Incoming {
         self.communicator.get().is_some()
     }
 
-    /// Sends the clear-to-send for the next message, which has this tensor's size.
+    /// Sends the clear-to-send for the next message, which has this tensor's size, and returns the link's communicator.
+    /// The first clear-to-send carries a new id, with which both ends then create that communicator.
     fn signal_ready(&self, tensor: &Tensor) -> Result<&Communicator> {
         let id = match self.communicator.get() {
             None => Id::generate()?,
@@ -168,7 +170,7 @@ impl Incoming {
     }
 }
 
-/// Receives the next message of each channel. A channel that is not connected yet must be the only one: connecting needs the
+/// Receives the next message of each link. A link that is not connected yet must be the only one: connecting needs the
 /// peer's GPU, which must not wait for us meanwhile.
 pub(super) fn receive(messages: &[(&Incoming, &Tensor)]) -> Result<()> {
     let Some((first, _)) = messages.first() else {
@@ -176,7 +178,7 @@ pub(super) fn receive(messages: &[(&Incoming, &Tensor)]) -> Result<()> {
     };
 
     let current_stream = first.link.stream()?;
-    let ranks: Vec<usize> = messages.iter().map(|(incoming, _)| incoming.link.rank()).collect();
+    let ranks: Vec<usize> = messages.iter().map(|(incoming, _)| incoming.link.peer_rank()).collect();
     first.link.watchdog.synchronize(&current_stream, &ranks)?;
 
     let mut receives = vec![];
@@ -189,7 +191,7 @@ pub(super) fn receive(messages: &[(&Incoming, &Tensor)]) -> Result<()> {
 
     // The host waits, not the current stream: work queued there could block this rank's own sends.
     messages.iter().try_for_each(|(incoming, _)| {
-        let rank = incoming.link.rank();
+        let rank = incoming.link.peer_rank();
         first.link.watchdog.synchronize(&incoming.stream, &[rank])
     })
 }
@@ -226,7 +228,7 @@ impl Outgoing {
             let completion = completed.recv_timeout(timeout);
             completion.unwrap_or_else(|_| {
                 link.watchdog.check()?;
-                Err(timed_out(&[link.rank()], timeout))
+                Err(timed_out(&[link.peer_rank()], timeout))
             })
         })))
     }

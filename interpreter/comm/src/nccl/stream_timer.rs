@@ -69,7 +69,8 @@ impl StreamTimer {
     pub(crate) fn take(&mut self) -> Duration {
         self.read_complete();
 
-        // Even an idle GPU takes some microseconds to reach an event, so a wait that has just ended may still be open.
+        // Even an idle GPU takes some microseconds to reach an event, so an interval that has just ended on the host
+        // may still be open there. Count its host duration instead, and drop intervals that the GPU has not begun.
         let reached = self.unread.drain(..).take_while(|interval| interval.start.is_complete());
         std::mem::take(&mut self.total) + reached.map(|interval| interval.on_host).sum::<Duration>()
     }
@@ -83,6 +84,7 @@ impl StreamTimer {
         }
     }
 
+    /// Adds the intervals that the GPU has finished to the total, and keeps their events for reuse.
     fn read_complete(&mut self) {
         let complete = self.unread.iter().take_while(|interval| interval.end.is_complete()).count();
         for Interval { start, end, .. } in self.unread.drain(..complete) {

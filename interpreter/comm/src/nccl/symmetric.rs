@@ -72,7 +72,8 @@ impl SymmetricBuffer {
         thread::spawn(move || send.send(rendezvous(&group, &gpu, timeout)).ok());
 
         let timed_out = |_| CommError::timeout(format!("no rendezvous within {:.0} s", timeout.as_secs_f64()));
-        let (native, bytes, pads) = opened.recv_timeout(timeout).map_err(timed_out)??;
+        let outcome = opened.recv_timeout(timeout).map_err(timed_out)?;
+        let (native, bytes, pads) = outcome?;
         Ok(SymmetricBuffer { native, bytes: Mutex::new(bytes), _keep_alive: pads.release_on_failure(watchdog)? })
     }
 
@@ -150,13 +151,18 @@ impl SignalPads {
 
         // If this thread fails, the run's watchdog ends the process.
         thread::spawn(move || -> Result<()> {
+            // Sleep until a group fails or the buffer is dropped.
             let is_open_after = |pause| shutdown.recv_timeout(pause) == Err(RecvTimeoutError::Timeout);
             while !has_failed() && is_open_after(POLL) {}
 
             gpu.bind_thread()?;
-            // Empty pads let a kernel signal, and a full pad of its own ends its wait.
+            // Alternate between two phases. Zeros in all pads let a blocked kernel signal its peers, and ones in this
+            // rank's pad look to it like their answers.
             let phases = [(&self.addresses[..], 0), (&self.addresses[self.group_rank..=self.group_rank], 1)];
-            for (pads, value) in phases.into_iter().cycle().take_while(|_| is_open_after(PULSE)) {
+            for (pads, value) in phases.into_iter().cycle() {
+                if !is_open_after(PULSE) {
+                    break;
+                }
                 for &pad in pads {
                     let words = self.bytes / size_of::<u32>();
                     // SAFETY: a pad has that many words and stays mapped, also after its owner's exit.
