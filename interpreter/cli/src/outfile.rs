@@ -7,7 +7,9 @@ use rlhf_driver::{Error, Result};
 
 const HELP: &str = "name a file in a folder that exists and can be written to";
 
-/// Refuses an unwritable path, and one that holds anything but an earlier output, such as a program that contains its plan.
+/// Checks that `path` can be written, and that writing it destroys none of the user's work. An existing file must be
+/// empty, or `is_earlier_output` must recognise its text. For example, a plan may overwrite a plan, but not a program.
+/// `kind` names the output in the error, as in "a plan".
 pub fn check_writable(path: Option<&Path>, kind: &str, is_earlier_output: impl Fn(&str) -> bool) -> Result<()> {
     let Some(path) = path else {
         return Ok(());

@@ -17,11 +17,15 @@ pub fn on_interrupt(interrupt: impl Fn() + Send + 'static) -> Result<()> {
         for signal in signals.forever() {
             if signal == SIGTSTP {
                 launch::while_ranks_are_suspended(|| drop(emulate_default_handler(SIGTSTP)));
-            } else if std::mem::take(&mut is_first) || signal == SIGINT {
-                // Only SIGINT counts as a second interrupt, which skips the save: a scheduler and its launcher may both
-                // send SIGTERM.
+                continue;
+            }
+
+            // A second interrupt skips the save. A scheduler and its launcher may both send SIGTERM for one stop,
+            // so only SIGINT counts after the first signal.
+            if is_first || signal == SIGINT {
                 interrupt();
             }
+            is_first = false;
         }
     });
     Ok(())

@@ -68,7 +68,8 @@ pub fn program_name(words: &[String]) -> Result<(&str, Overrides)> {
     }
 }
 
-/// Returns a program's file; refuses a shipped program, which has none to `verb`.
+/// Returns the path of a program's file, or an error for a shipped program, which has none. `verb` tells the user what
+/// the file was needed for: "watch" or "fix".
 pub fn file<'p>(program: &'p Program, verb: &str) -> Result<&'p Path> {
     let name = &program.stem;
     program.file.as_deref().ok_or_else(|| {
@@ -89,6 +90,8 @@ pub fn with_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
+/// Suggests what the user meant by the `unknown` flag in the command line `words`, such as `lr=1e-5` for `--lr 1e-5`.
+/// The program is compiled to learn the names of its params and sources.
 fn tip(unknown: &str, words: &[String]) -> Option<String> {
     let word = words.iter().find(|word| word.ends_with(".rlhf") || shipped(word).is_some())?;
     if words[0] == "eval" {
@@ -98,7 +101,10 @@ fn tip(unknown: &str, words: &[String]) -> Option<String> {
     let name = unknown.strip_prefix("--")?.replace('-', "_");
     let compiled = Program::open(word).ok()?.compile();
     let sources = compiled.replaceable.iter().map(|item| &item.name.text);
-    compiled.params.iter().map(|param| &param.name).chain(sources).find(|known| **known == name)?;
+    let is_declared = compiled.params.iter().map(|param| &param.name).chain(sources).any(|known| *known == name);
+    if !is_declared {
+        return None;
+    }
 
     let attached = words.iter().find_map(|word| word.strip_prefix(unknown)?.strip_prefix('='));
     let next = words.iter().skip_while(|word| *word != unknown).nth(1).filter(|next| !next.starts_with("--"));

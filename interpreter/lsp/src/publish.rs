@@ -45,7 +45,9 @@ impl View<'_> {
             message.push_str(note);
         }
 
-        let other_labels = diagnostic.labels.iter().skip(usize::from(local_span.is_some()));
+        // If the first label is in this file, `range` shows it already. All other labels become links.
+        let labels_shown = if local_span.is_some() { 1 } else { 0 };
+        let other_labels = diagnostic.labels.iter().skip(labels_shown);
         let related: Vec<DiagnosticRelatedInformation> = other_labels
             .filter_map(|label| {
                 let location = self.location(sources, label.span)?;

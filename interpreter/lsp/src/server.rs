@@ -131,10 +131,10 @@ fn watch_registration() -> Request {
 
 fn publish(connection: &Connection, session: &mut Session) {
     for uri in session.texts.take_unsent() {
-        // A panic in the compiler loses only this document's diagnostics.
-        if catch_unwind(AssertUnwindSafe(|| session.view(&uri).is_some())).is_ok()
-            && let Some(view) = session.view(&uri)
-        {
+        // The first `view` compiles the document, guarded so that a panic loses only this document's diagnostics. The
+        // second returns the cached result.
+        let has_panicked = catch_unwind(AssertUnwindSafe(|| session.view(&uri).is_some())).is_err();
+        if !has_panicked && let Some(view) = session.view(&uri) {
             send_diagnostics(connection, view.diagnostics());
         }
     }

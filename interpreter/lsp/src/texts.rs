@@ -1,4 +1,7 @@
 //! The open documents and their cached compilations.
+//!
+//! A [`Text`] is the editor's buffer, and its [`Document`] is the result of compiling it. An edit drops that result,
+//! and the results of the open texts that import the edited one. They are compiled again when they are next needed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

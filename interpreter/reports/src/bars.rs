@@ -1,8 +1,10 @@
 //! Stacked horizontal bar charts, for timelines and memory.
 //!
-//! Positions are percentages and the font size is fixed, so one drawing is readable on a phone and on a wide screen. A piece
-//! shows its name if it fits, else a shorter one, else nothing; the CSS classes `from1`, `from2`, `to1` and `to2` choose by
-//! width.
+//! Positions are percentages and the font size is fixed, so one drawing is readable on a phone and on a wide screen.
+//!
+//! A piece of a bar shows its name if that fits, else a shorter label, else nothing. What fits depends on the screen,
+//! so both labels are written and CSS hides one. Screens have three sizes: 0 (phone), 1 (tablet) and 2 (wide). The
+//! class `fromN` shows a label on size N and larger, and `toN` shows it only on sizes below N.
 
 use rlhf_graph::display::markup::escaped;
 
@@ -112,21 +114,22 @@ impl Row {
 impl Piece {
     /// A nested `<svg>`, which clips a label that is too long.
     fn element(&self, y: usize) -> String {
-        let part = self.to - self.from;
-        let name_breakpoint = first_fitting(part, self.name.chars().count());
-        let short_breakpoint = first_fitting(part, self.short.chars().count());
+        let fraction = self.to - self.from;
+        let name_breakpoint = first_fitting(fraction, self.name.chars().count());
+        let short_breakpoint = first_fitting(fraction, self.short.chars().count());
 
-        let from = ["", " from1", " from2"];
+        let from_classes = ["", " from1", " from2"];
+        let to_classes = ["", " to1", " to2", ""];
         let mut labels = String::new();
-        if let Some(from) = from.get(name_breakpoint) {
+        if let Some(from) = from_classes.get(name_breakpoint) {
             let name = escaped(&self.name);
             labels += &format!("<text class=\"on{from}\" x=\"7\" y=\"20\">{name}</text>");
         }
         if short_breakpoint < name_breakpoint {
             labels += &format!(
                 "<text class=\"on{}{}\" x=\"50%\" y=\"20\" text-anchor=\"middle\">{}</text>",
-                from[short_breakpoint],
-                ["", " to1", " to2", ""][name_breakpoint],
+                from_classes[short_breakpoint],
+                to_classes[name_breakpoint],
                 escaped(&self.short)
             );
         }
@@ -135,23 +138,24 @@ impl Piece {
             "<svg x=\"{}\" y=\"{y}\" width=\"{}\" height=\"{BAR}\"><title>{}</title>\
              <rect class=\"piece {}\" width=\"100%\" height=\"100%\" rx=\"3\"/>{labels}</svg>\n",
             percentage(self.from),
-            percentage(part),
+            percentage(fraction),
             escaped(&self.title),
             self.class,
         )
     }
 }
 
-/// Index of the first of [`PLOT_WIDTHS`] at which a label fits a piece that takes `part` of the plot.
-fn first_fitting(part: f64, letters: usize) -> usize {
+/// Returns the smallest screen size, as an index of [`PLOT_WIDTHS`], on which a label fits into a piece that takes
+/// `fraction` of the plot. Returns the number of sizes if it fits on none.
+fn first_fitting(fraction: f64, letters: usize) -> usize {
     // A short label is centred and needs less padding.
     let padding = if letters <= 4 { 3.0 } else { PADDING };
     let needed = letters as f64 * LETTER + padding;
-    let fits = |width: &f64| width * part >= needed;
+    let fits = |width: &f64| width * fraction >= needed;
     PLOT_WIDTHS.iter().position(fits).unwrap_or(PLOT_WIDTHS.len())
 }
 
 /// A fraction as a percentage, to a tenth of a pixel.
-fn percentage(part: f64) -> String {
-    format!("{:.2}%", part * 100.0)
+fn percentage(fraction: f64) -> String {
+    format!("{:.2}%", fraction * 100.0)
 }

@@ -8,14 +8,14 @@ use crate::document;
 use crate::iteration::Iteration;
 use crate::timeline::class;
 
-/// A column: its header, its CSS class, and its cell for a call.
+/// A column: its header, its CSS class (see [`document::table`]), and the function that makes its cell for a call.
 type Column = (&'static str, &'static str, fn(&CallRow) -> String);
 
 const NAMES: &[Column] = &[("#", "n", |row| row.number.to_string()), ("Call", "", |row| row.planned.label())];
-const PLACES: &[Column] =
+const PLACEMENT: &[Column] =
     &[("Devices", "place", |row| row.planned.range()), ("Layout", "wide", |row| escaped(row.planned.layout))];
 const TIME: &[Column] = &[("Time", "n", |row| row.call.time())];
-const TIMES: &[Column] = &[
+const TIME_WITH_FORECAST: &[Column] = &[
     ("Measured", "n", |row| row.call.time()),
     ("Forecast", "n", |row| row.planned.time()),
     ("Difference", "n", |row| difference(row.call.seconds, row.planned.seconds)),
@@ -26,18 +26,18 @@ const SHARE: &[Column] = &[("Share", "n", |row| row.share.map_or_else(|| "–".i
 /// expected time stands beside the measured one.
 pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
     // On one device there is nothing to place.
-    let places = if iteration.devices > 1 { PLACES } else { &[] };
-    let times = if forecast.is_some() { TIMES } else { TIME };
-    let columns = [NAMES, places, times, SHARE].concat();
+    let placement = if iteration.devices > 1 { PLACEMENT } else { &[] };
+    let times = if forecast.is_some() { TIME_WITH_FORECAST } else { TIME };
+    let columns = [NAMES, placement, times, SHARE].concat();
 
     let planned = forecast.unwrap_or(iteration);
-    let device_seconds = iteration.devices as f64 * iteration.seconds;
+    let total_device_seconds = iteration.devices as f64 * iteration.seconds;
     let names = planned.names();
     let calls = names.iter().enumerate().map(|(i, name)| {
         let call = CallTotals::of(iteration, name);
         let row = CallRow {
             number: i + 1,
-            share: (call.work > 0.0).then(|| call.work / device_seconds),
+            share: (call.device_seconds > 0.0).then(|| call.device_seconds / total_device_seconds),
             planned: CallTotals::of(planned, name),
             call,
         };
@@ -68,8 +68,8 @@ struct CallTotals<'a> {
     /// The first device and the one after the last.
     devices: (usize, usize),
     seconds: f64,
-    /// Device-seconds.
-    work: f64,
+    /// The duration of each block times its number of devices, summed.
+    device_seconds: f64,
 }
 
 impl<'a> CallTotals<'a> {
@@ -84,7 +84,7 @@ impl<'a> CallTotals<'a> {
                 blocks().map(|b| b.first + b.count).max().unwrap_or(1),
             ),
             seconds: iteration.seconds_of(name),
-            work: blocks().map(|b| (b.end - b.start) * b.count as f64).sum(),
+            device_seconds: blocks().map(|b| (b.end - b.start) * b.count as f64).sum(),
         }
     }
 
@@ -97,17 +97,23 @@ impl<'a> CallTotals<'a> {
     }
 
     fn time(&self) -> String {
-        if self.work > 0.0 { duration(self.seconds) } else { "–".into() }
+        if self.device_seconds > 0.0 { duration(self.seconds) } else { "–".into() }
     }
 }
 
-/// `+12 %`, `−3 %`; a dash where one of them is missing.
+/// Formats how far `measured` is from `expected`, as `+12 %` or `−3 %`; a dash if either time is missing.
 pub fn difference(measured: f64, expected: f64) -> String {
     let percent_off = (measured / expected - 1.0) * 100.0;
-    match percent_off.round() {
-        _ if !percent_off.is_finite() || measured <= 0.0 => "–".into(),
-        percent_off if percent_off < 0.0 => format!("−{} %", -percent_off),
-        percent_off if percent_off > 0.0 => format!("+{percent_off} %"),
-        _ => "0 %".into(),
+    if !percent_off.is_finite() || measured <= 0.0 {
+        return "–".into();
+    }
+
+    let rounded = percent_off.round();
+    if rounded < 0.0 {
+        format!("−{} %", -rounded)
+    } else if rounded > 0.0 {
+        format!("+{rounded} %")
+    } else {
+        "0 %".into()
     }
 }

@@ -1,4 +1,8 @@
 //! The page that compares runs, and the sections that a sweep's page shares with it.
+//!
+//! A variant is a set of runs that differ only in their seed. The results are the few metrics that get a large card at
+//! the top of the page; functions receive them as `shown`. Further down, the leading metrics (evaluations, reward, KL,
+//! length and loss) get large plots, and all others small ones.
 
 use rlhf_graph::display::markup::escaped;
 use rlhf_graph::display::number::duration;
@@ -19,7 +23,7 @@ pub fn comparison_page(runs: &[Run]) -> String {
     let variants = &Variant::group(runs);
     let names: Vec<&str> = variants.iter().map(|v| v.name.as_str()).collect();
     let title = names.join(" · ");
-    let ends = runs.iter().filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
+    let early_end_notes = runs.iter().filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
 
     let runs = all_runs(variants);
     let metrics = Metrics::of(variants, metrics::series);
@@ -31,11 +35,11 @@ pub fn comparison_page(runs: &[Run]) -> String {
         document::head(
             &title,
             &[(runs.len().to_string(), "runs compared")],
-            &ends.chain(inputs::warning(&runs)).collect::<Vec<_>>().join(" "),
+            &early_end_notes.chain(inputs::warning(&runs)).collect::<Vec<_>>().join(" "),
         ),
         results::setup(&runs),
         diagnostics::of_variants(variants),
-        if has_bands(variants) {
+        if has_several_seeds(variants) {
             results_over_seeds(variants, &shown)
         } else {
             cards(variants, &shown, |phase, name| lines(variants, phase, name))
@@ -49,7 +53,8 @@ pub fn comparison_page(runs: &[Run]) -> String {
 
 /// The results as a table with a row per variant, above their curves.
 pub fn results_over_seeds(variants: &[Variant], shown: &[(Phase, String)]) -> String {
-    let meaning = if has_bands(variants) { format!("{} {}", Variant::SPREAD, Variant::BAND) } else { String::new() };
+    let meaning =
+        if has_several_seeds(variants) { format!("{} {}", Variant::SPREAD, Variant::BAND) } else { String::new() };
     format!(
         "{}<p>First → last. {meaning}</p>\n{}",
         variant_table(variants, results_table(variants)),
@@ -75,21 +80,22 @@ pub fn seeds(variants: &[Variant], phase: Phase, name: &str) -> Vec<Seeds> {
     variants.iter().enumerate().map(curve).collect()
 }
 
-fn has_bands(variants: &[Variant]) -> bool {
+fn has_several_seeds(variants: &[Variant]) -> bool {
     variants.iter().any(|variant| variant.runs.len() > 1)
 }
 
-/// The results, each with its `figures` (markup) above the overlaid curves.
+/// Renders a card for each result, with the curves of all variants in one plot. `figures` returns the markup of the
+/// numbers above a plot.
 fn cards(variants: &[Variant], shown: &[(Phase, String)], figures: impl Fn(Phase, &str) -> String) -> String {
     let card = |(phase, name): &(Phase, String)| {
         let iterations = iterations(&all_runs(variants))?;
-        let plot = curve::overlaid(name, &seeds(variants, *phase, name), iterations, 13.0);
+        let plot = curve::overlaid(name, &seeds(variants, *phase, name), iterations, curve::LARGE_FIGURE_MARGIN);
         Some(results::card(*phase, name, &figures(*phase, name), &plot))
     };
     results::row(&shown.iter().filter_map(card).collect::<String>(), "")
 }
 
-/// A result of variants with one run each, as a line per run.
+/// Renders a list with the first and last value of a metric in each variant. It is for variants that have one run each.
 fn lines(variants: &[Variant], phase: Phase, name: &str) -> String {
     let line = |(label, variant): (String, &Variant)| {
         let figures = match variant.series(phase, name).iter().flatten().next() {
@@ -135,6 +141,8 @@ impl Metrics {
     }
 }
 
+/// Renders the table of the models, settings and input files that differ between the runs, with a column per variant. A
+/// file is represented by the beginning of its checksum.
 fn differences(variants: &[Variant]) -> String {
     let changed = Input::changed(all_runs(variants).into_iter().flat_map(|run| &run.inputs));
     let settings = |run: &Run| {
@@ -173,13 +181,16 @@ pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]
         return String::new();
     };
 
-    let figures = |class: &str, names: Vec<&str>, left: f64| {
+    let figures = |class: &str, names: Vec<&str>, left_margin: f64| {
         let figures = names.into_iter().filter_map(|name| {
             let by_variant = metrics.named(name);
-            let is_new = by_variant.iter().flatten().any(|s| !metrics::is_among(s, shown));
+            let is_already_shown = by_variant.iter().flatten().all(|series| metrics::is_among(series, shown));
+            if is_already_shown {
+                return None;
+            }
             let curves = by_variant.iter().enumerate().map(|(i, seeds)| Seeds::of(i, seeds.iter().copied()));
-            let plot = is_new.then(|| curve::overlaid(name, &Vec::from_iter(curves), iterations, left));
-            Some(curve::captioned(name, "", &plot?))
+            let plot = curve::overlaid(name, &Vec::from_iter(curves), iterations, left_margin);
+            Some(curve::captioned(name, "", &plot))
         });
         format!("<div class=\"{class}\">\n{}</div>\n", figures.collect::<String>())
     };
@@ -190,8 +201,8 @@ pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]
         "Other metrics",
         "The x axis is the iteration. Long runs are drawn as moving averages. Dashed lines are evaluations.",
         &(format!("<ul class=\"legend\">{legend}</ul>\n")
-            + &figures("leading", leading, 13.0)
-            + &figures("others", others, 20.0)),
+            + &figures("leading", leading, curve::LARGE_FIGURE_MARGIN)
+            + &figures("others", others, curve::SMALL_FIGURE_MARGIN)),
     )
 }
 

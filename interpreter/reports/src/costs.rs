@@ -1,5 +1,8 @@
 //! Evaluations against the cost of the training before them, in sampled tokens and in time. Iterations cannot compare programs,
 //! since the work of an iteration differs between them.
+//!
+//! A variant is a set of runs that differ only in their seed. A measure is an evaluation metric by which variants are
+//! compared, such as `accuracy`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +19,9 @@ use crate::{comparison, document};
 
 /// Maximum number of evaluation metrics that are plotted.
 const MEASURES: usize = 3;
+
+/// An iteration beyond the last of any run, for the cost of a whole run.
+const END_OF_RUN: usize = usize::MAX;
 
 /// Meaning of the x axes, as a sentence.
 pub const AXES: &str =
@@ -64,7 +70,7 @@ pub struct Figure {
 impl Variant {
     /// The cost of all iterations; none without runs.
     pub fn cost(&self) -> Option<Cost> {
-        self.cost_until(usize::MAX)
+        self.cost_until(END_OF_RUN)
     }
 
     /// The evaluations in their order, each with its cost.
@@ -109,6 +115,8 @@ pub fn table(variants: &[Variant]) -> CostTable {
         return CostTable { rows, notes: vec!["No complete run has an evaluation to compare at equal cost.".into()] };
     };
     for resource in Resource::ALL {
+        // The budget is the least that any run had spent at its last evaluation. Runs that spend none of the resource,
+        // as offline training samples no tokens, do not count.
         let ends = all_runs(variants).into_iter().filter_map(|run| Some(resource.points(run, &measure).last()?.0));
         let Some(budget) = ends.filter(|end| *end > 0.0).reduce(f64::min) else { continue };
         add_column(format!("{measure} at {}", resource.format(budget)), &|variant| {
@@ -144,7 +152,11 @@ pub fn figures(variants: &[Variant]) -> Vec<Figure> {
 pub fn section(variants: &[Variant]) -> String {
     let CostTable { rows, notes } = table(variants);
     let plots = figures(variants).into_iter().map(|Figure { measure, axis, curves, range }| {
-        curve::captioned(&measure, &axis, &curve::overlaid(&format!("{measure} {axis}"), &curves, range, 13.0))
+        curve::captioned(
+            &measure,
+            &axis,
+            &curve::overlaid(&format!("{measure} {axis}"), &curves, range, curve::LARGE_FIGURE_MARGIN),
+        )
     });
     let content = format!(
         "{}<p>{}</p>\n<div class=\"leading\">\n{}</div>\n",
@@ -217,10 +229,10 @@ fn figure(variants: &[Variant], measure: &str, resource: Resource) -> Option<Fig
     let mean = |variant, iteration| resource.over_seeds(variant, iteration).map_or(0.0, |spent| spent.mean);
     let mut shown = Vec::from_iter(variants.iter().zip(comparison::seeds(variants, Phase::Evaluation, measure)));
     shown.retain(|(variant, _)| {
-        mean(*variant, usize::MAX) > 0.0 && variant.summary(Phase::Evaluation, measure).is_some()
+        mean(*variant, END_OF_RUN) > 0.0 && variant.summary(Phase::Evaluation, measure).is_some()
     });
 
-    let largest = shown.iter().map(|(variant, _)| mean(*variant, usize::MAX)).reduce(f64::max)?;
+    let largest = shown.iter().map(|(variant, _)| mean(*variant, END_OF_RUN)).reduce(f64::max)?;
     let (unit, size) = resource.unit(largest);
     let curves = shown.into_iter().map(|(variant, seeds)| seeds.against(|iteration| mean(variant, iteration) / size));
     Some(Figure {

@@ -1,4 +1,8 @@
 //! The plot of a metric over the iterations of a run, or of several runs with bands over their seeds.
+//!
+//! A point is `(iteration, value)`. A variant is a set of runs that differ only in their seed, and its band is the area
+//! between the lowest and the highest of them. Every `left_margin` is the room for the labels of the y axis, in percent
+//! of the figure's width.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +15,9 @@ use crate::scale;
 const MAX_BUCKETS: usize = 240;
 /// Below this many points each gets a dot, and there is no moving average.
 pub const FEW: usize = 12;
+/// The `left_margin` of a large and of a small figure on a page.
+pub const LARGE_FIGURE_MARGIN: f64 = 13.0;
+pub const SMALL_FIGURE_MARGIN: f64 = 20.0;
 /// The upper edge and the height of the plot within the figure, in percent.
 const TOP: f64 = 4.0;
 const HEIGHT: f64 = 80.0;
@@ -20,9 +27,9 @@ const RIGHT: f64 = 99.0;
 const COLOURS: [&str; 8] = ["#3b82d0", "#e07020", "#1f9e77", "#d04a8c", "#8f6bd6", "#b39410", "#28aec4", "#858b96"];
 
 /// A [`plot`] with the metric's name and summary as its caption.
-pub fn figure(series: &Series, iterations: (f64, f64), marks: &[f64], left: f64) -> String {
+pub fn figure(series: &Series, iterations: (f64, f64), marks: &[f64], left_margin: f64) -> String {
     let summary = series.summary().to_string();
-    captioned(&series.name, &summary, &plot(series, iterations, marks, left))
+    captioned(&series.name, &summary, &plot(series, iterations, marks, left_margin))
 }
 
 /// A plot (markup) below a name and a note.
@@ -36,29 +43,29 @@ pub fn captioned(name: &str, note: &str, plot: &str) -> String {
 
 /// Draws every iteration as a faint line, a moving average as a strong one, and evaluations as dots. `iterations` is the
 /// range that all curves of a page share; `marks` are the iterations with an evaluation. The labels of the y axis take the
-/// first `left` percent of the width.
-pub fn plot(series: &Series, iterations: (f64, f64), marks: &[f64], left: f64) -> String {
+/// first `left_margin` percent of the width.
+pub fn plot(series: &Series, iterations: (f64, f64), marks: &[f64], left_margin: f64) -> String {
     let plot = Plot::of([series], iterations);
-    plot.svg(&series.name, &plot.curves(series, marks), left)
+    plot.svg(&series.name, &plot.curves(series, marks), left_margin)
 }
 
-/// The plot of [`figure`] without its caption, for an `<svg>` of this size in pixels. Nothing is stretched, which only browsers
-/// would draw well.
-pub fn panel(series: &Series, iterations: (f64, f64), size: (f64, f64), left: f64) -> String {
-    let plot = Plot::of([series], iterations).sized(size, left);
-    plot.group(&plot.curves(series, &[]), size, left)
+/// Draws a [`plot`] for a stand-alone image, at a fixed `size` in pixels. On a page a plot is stretched to fit, but
+/// image viewers other than browsers draw that badly.
+pub fn panel(series: &Series, iterations: (f64, f64), size: (f64, f64), left_margin: f64) -> String {
+    let plot = Plot::of([series], iterations).sized(size, left_margin);
+    plot.group(&plot.curves(series, &[]), size, left_margin)
 }
 
 /// One metric of several variants in one plot: a line for the mean over each one's seeds, above a band for their range.
-pub fn overlaid(name: &str, curves: &[Seeds], iterations: (f64, f64), left: f64) -> String {
+pub fn overlaid(name: &str, curves: &[Seeds], iterations: (f64, f64), left_margin: f64) -> String {
     let plot = Plot::of_seeds(curves, iterations);
-    plot.svg(name, &plot.bands(curves), left)
+    plot.svg(name, &plot.bands(curves), left_margin)
 }
 
 /// The plot of [`overlaid`] as a [`panel`].
-pub fn overlaid_panel(curves: &[Seeds], iterations: (f64, f64), size: (f64, f64), left: f64) -> String {
-    let plot = Plot::of_seeds(curves, iterations).sized(size, left);
-    plot.group(&plot.bands(curves), size, left)
+pub fn overlaid_panel(curves: &[Seeds], iterations: (f64, f64), size: (f64, f64), left_margin: f64) -> String {
+    let plot = Plot::of_seeds(curves, iterations).sized(size, left_margin);
+    plot.group(&plot.bands(curves), size, left_margin)
 }
 
 /// A metric of one variant, over its seeds.
@@ -139,10 +146,10 @@ pub fn palette(rule: impl Fn(&str, &str) -> String) -> String {
 struct Plot {
     /// Size of the drawing area; in a page, a square of 1000 that is stretched to fit.
     size: (f64, f64),
-    values: (f64, f64),
+    y_range: (f64, f64),
     iterations: (f64, f64),
-    /// The iterations, widened where there is only one.
-    width: (f64, f64),
+    /// The range of the x axis. It equals `iterations`, but is widened if that is a single iteration.
+    x_range: (f64, f64),
 }
 
 impl Plot {
@@ -159,15 +166,15 @@ impl Plot {
     fn around<'a>(points: impl Iterator<Item = &'a (f64, f64)>, iterations: (f64, f64)) -> Plot {
         Plot {
             size: (1000.0, 1000.0),
-            values: scale::extent(points.map(|p| p.1)),
-            width: scale::extent([iterations.0, iterations.1].into_iter()),
+            y_range: scale::extent(points.map(|p| p.1)),
+            x_range: scale::extent([iterations.0, iterations.1].into_iter()),
             iterations,
         }
     }
 
     /// Gives the drawing area its size in pixels, within a panel.
-    fn sized(self, (width, height): (f64, f64), left: f64) -> Plot {
-        Plot { size: (width * (RIGHT - left) / 100.0, height * HEIGHT / 100.0), ..self }
+    fn sized(self, (width, height): (f64, f64), left_margin: f64) -> Plot {
+        Plot { size: (width * (RIGHT - left_margin) / 100.0, height * HEIGHT / 100.0), ..self }
     }
 
     /// Draws all bands first, so that none covers a line.
@@ -206,20 +213,20 @@ impl Plot {
     }
 
     fn x_position(&self, x: f64) -> f64 {
-        let (start, end) = self.width;
+        let (start, end) = self.x_range;
         (x - start) / (end - start) * self.size.0
     }
 
     fn coordinates(&self, (x, y): (f64, f64)) -> String {
-        let (low, high) = self.values;
+        let (low, high) = self.y_range;
         format!("{:.1} {:.1}", self.x_position(x), (high - y) / (high - low) * self.size.1)
     }
 
     fn line(&self, class: &str, points: &[(f64, f64)]) -> String {
-        let places: Vec<String> = points.iter().map(|p| self.coordinates(*p)).collect();
-        match places.len() {
+        let vertices: Vec<String> = points.iter().map(|p| self.coordinates(*p)).collect();
+        match vertices.len() {
             0 | 1 => String::new(),
-            _ => format!("<polyline class=\"{class}\" points=\"{}\"/>", places.join(" ")),
+            _ => format!("<polyline class=\"{class}\" points=\"{}\"/>", vertices.join(" ")),
         }
     }
 
@@ -241,36 +248,36 @@ impl Plot {
         self.line("eval", &evals) + &self.dots("eval dot", &evals)
     }
 
-    fn group(&self, content: &str, (width, height): (f64, f64), left: f64) -> String {
+    fn group(&self, content: &str, (width, height): (f64, f64), left_margin: f64) -> String {
         format!(
             "{}<g transform=\"translate({:.1} {:.1})\">{content}</g>",
-            axes(self, left),
-            width * left / 100.0,
+            axes(self, left_margin),
+            width * left_margin / 100.0,
             height * TOP / 100.0,
         )
     }
 
-    fn svg(&self, name: &str, content: &str, left: f64) -> String {
+    fn svg(&self, name: &str, content: &str, left_margin: f64) -> String {
         format!(
             "<svg role=\"img\" aria-label=\"{name}\">{}\
-             <svg x=\"{left}%\" y=\"{TOP}%\" width=\"{}%\" height=\"{HEIGHT}%\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\">\
+             <svg x=\"{left_margin}%\" y=\"{TOP}%\" width=\"{}%\" height=\"{HEIGHT}%\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\">\
              {content}</svg></svg>",
-            axes(self, left),
-            RIGHT - left,
+            axes(self, left_margin),
+            RIGHT - left_margin,
             name = escaped(name),
         )
     }
 }
 
-fn axes(plot: &Plot, left: f64) -> String {
-    let (low, high) = plot.values;
-    let (start, end) = plot.width;
+fn axes(plot: &Plot, left_margin: f64) -> String {
+    let (low, high) = plot.y_range;
+    let (start, end) = plot.x_range;
     let (first, last) = plot.iterations;
 
     let values = scale::ticks(low, high).into_iter().map(|(tick, text)| {
         let y = TOP + (high - tick) / (high - low) * HEIGHT;
         format!(
-            "<line class=\"grid\" x1=\"{left}%\" x2=\"{RIGHT}%\" y1=\"{y:.1}%\" y2=\"{y:.1}%\"/>\
+            "<line class=\"grid\" x1=\"{left_margin}%\" x2=\"{RIGHT}%\" y1=\"{y:.1}%\" y2=\"{y:.1}%\"/>\
              <text class=\"tick\" x=\"0\" y=\"{y:.1}%\" dy=\"4\">{text}</text>"
         )
     });
@@ -283,7 +290,7 @@ fn axes(plot: &Plot, left: f64) -> String {
         let anchor = if part > 0.94 { "end" } else { "middle" };
         format!(
             "<text class=\"tick\" x=\"{:.1}%\" y=\"97%\" text-anchor=\"{anchor}\">{text}</text>",
-            left + part * (RIGHT - left)
+            left_margin + part * (RIGHT - left_margin)
         )
     });
     values.chain(iterations).collect()

@@ -49,17 +49,17 @@ pub fn of_variants(variants: &[Variant]) -> String {
     }))
 }
 
-/// Lists the first diagnostic of each code and line, with all occasions on which it recurred.
+/// Renders the section from diagnostics that each come with an occasion, such as "after iteration 3". Those with the
+/// same level, code and source line are merged into one item, which has the message of the first and the occasions of
+/// all. Errors come before warnings.
 fn list<'d>(occurrences: impl Iterator<Item = (&'d RunDiagnostic, String)>) -> String {
     const MAX_OCCASIONS: usize = 6;
     let mut kinds = BTreeMap::new();
     for (diagnostic, occasion) in occurrences {
         let kind = if diagnostic.code.is_empty() { &diagnostic.message } else { &diagnostic.code };
-        kinds
-            .entry((std::cmp::Reverse(diagnostic.level), kind, &diagnostic.file, diagnostic.line))
-            .or_insert((diagnostic, vec![]))
-            .1
-            .push(occasion);
+        let key = (std::cmp::Reverse(diagnostic.level), kind, &diagnostic.file, diagnostic.line);
+        let (_, occasions) = kinds.entry(key).or_insert((diagnostic, vec![]));
+        occasions.push(occasion);
     }
 
     let item = |(diagnostic, occasions): &(&RunDiagnostic, Vec<String>)| {
@@ -70,13 +70,13 @@ fn list<'d>(occurrences: impl Iterator<Item = (&'d RunDiagnostic, String)>) -> S
         }
 
         let file = diagnostic.file.as_deref().and_then(|file| file.rsplit('/').next());
-        let place = file.zip(diagnostic.line).map(|(file, line)| format!("{file}:{line}, ")).unwrap_or_default();
+        let location = file.zip(diagnostic.line).map(|(file, line)| format!("{file}:{line}, ")).unwrap_or_default();
         format!(
             "<li><b>{} {}</b> {}<p>{}\n{}</p></li>\n",
             if diagnostic.level == Level::Error { "Error" } else { "Warning" },
             escaped(&diagnostic.code),
             prose(&diagnostic.message),
-            escaped(&(place + &when)),
+            escaped(&(location + &when)),
             prose(diagnostic.help.as_deref().unwrap_or_default())
         )
     };

@@ -112,7 +112,8 @@ pub fn legend_of_classes(classes: &[&str]) -> String {
     legend(&present)
 }
 
-/// A table; columns have a name and a class, cells are markup.
+/// Renders a table whose cells are markup. Each column has a name and a CSS class: `n` aligns numbers to the right, and
+/// `wide` hides the column on a narrow screen.
 pub fn table(columns: &[(&str, &str)], rows: &[Vec<String>]) -> String {
     let heads: String = columns.iter().map(|(name, class)| format!("<th class=\"{class}\">{name}</th>")).collect();
     let row = |cells: &Vec<String>| {

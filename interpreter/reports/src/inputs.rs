@@ -34,12 +34,13 @@ impl Input {
         self.kind == other.kind && self.path == other.path
     }
 
-    /// One of each input that occurs with different checksums.
+    /// Finds the files that occur in `inputs` with more than one checksum, and returns one `Input` for each such file.
     pub fn changed<'i>(inputs: impl IntoIterator<Item = &'i Input>) -> Vec<&'i Input> {
         let mut versions: BTreeMap<_, BTreeSet<&Input>> = BTreeMap::new();
         for input in inputs {
             versions.entry((input.kind, &input.path)).or_default().insert(input);
         }
+        // Only a changed file has a second version.
         versions.into_values().filter_map(|versions| versions.into_iter().nth(1)).collect()
     }
 }

@@ -64,7 +64,8 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
     })
 }
 
-/// The time of the median iteration beside the forecast, and the `share` of it that devices spent in a `state`.
+/// Renders the section "Time": the duration of the median iteration, its forecast, and the utilisation of the devices.
+/// The utilisation is a fraction with its label, such as `(0.83, "busy")`.
 pub fn speed(forecast: Option<&Forecast>, median: &MedianIteration, (share, state): (f64, &str)) -> String {
     let mut figures = vec![(duration(median.seconds), "per iteration")];
     let mut note = format!("Measured in iteration {}, the median of {}.", median.number, count(median.of, "iteration"));
@@ -84,8 +85,9 @@ pub fn speed(forecast: Option<&Forecast>, median: &MedianIteration, (share, stat
     section("Time", "", &content)
 }
 
-/// The calls of a forecast with measured durations. Each waits for its devices and for all calls that were forecast to end
-/// before its start: its inputs are among them.
+/// Builds a timeline from the forecast's calls and their measured durations. A call starts once its devices are free,
+/// and once all calls have ended that the forecast ends before its start. The data dependencies are not known here, but
+/// those calls include every one that it depends on.
 fn schedule_like_forecast(expected: &Iteration, measured: &Report) -> Vec<Block> {
     let mut placed: Vec<(&Block, Block)> = vec![];
     for call in &expected.blocks {
@@ -94,16 +96,17 @@ fn schedule_like_forecast(expected: &Iteration, measured: &Report) -> Vec<Block>
             continue;
         };
 
-        // A call that is expected several times has one measured sum.
-        let part = match expected.seconds_of(&call.name) {
-            whole if whole > 0.0 => (call.end - call.start) / whole,
+        // A call that runs several times has only its total measured. That is divided in the proportions of the
+        // forecast.
+        let share = match expected.seconds_of(&call.name) {
+            total if total > 0.0 => (call.end - call.start) / total,
             _ => 1.0,
         };
 
         let is_before = |b: &Block| b.touches(call.first, call.count) || b.end <= call.start;
         let predecessors = placed.iter().filter(|(forecast, _)| is_before(forecast));
         let start = predecessors.map(|(_, actual)| actual.end).fold(0.0, f64::max);
-        let block = Block { start, end: start + seconds * part, ..call.clone() };
+        let block = Block { start, end: start + seconds * share, ..call.clone() };
         placed.push((call, block));
     }
     placed.into_iter().map(|(_, block)| block).collect()

@@ -1,4 +1,10 @@
 //! The metrics of a run as series, the headline ones first.
+//!
+//! Pages rank metrics by guessing their topic (reward, KL, length or loss) from the words in their names:
+//!
+//! * The main metric of a phase is its reward or accuracy, if it has one.
+//! * The results are the few metrics on the first screen of a page.
+//! * The leading metrics get large plots. They are those that only evaluations log, and one metric per topic.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +70,9 @@ impl Series {
     /// Whether its name contains one of `keywords` as a word. A failure rate such as `score/failed` never matches.
     fn is_about(&self, keywords: &[&str]) -> bool {
         let is_keyword = |word: &str| keywords.iter().any(|k| word.eq_ignore_ascii_case(k));
-        is_shown(&self.name, []) && words(&self.name).any(is_keyword)
+        // Without any reports, `is_shown` is false exactly for failure rates.
+        let is_failure_rate = !is_shown(&self.name, []);
+        !is_failure_rate && words(&self.name).any(is_keyword)
     }
 }
 
@@ -81,7 +89,7 @@ fn logged(run: &Run) -> Vec<Series> {
 /// else the first that is not a length.
 fn ranked(run: &Run, phase: Phase) -> Vec<Series> {
     let mut metrics: Vec<Series> = logged(run).iter().filter_map(|s| s.of_phase(phase)).collect();
-    let main = leader(&metrics, REWARD).or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH)));
+    let main = find_by_topic(&metrics, REWARD).or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH)));
     if let Some(main) = main {
         metrics[..=main].rotate_right(1);
     }
@@ -98,7 +106,7 @@ pub fn summaries(run: &Run, phase: Phase) -> Vec<(String, Summary)> {
 pub fn measures(run: &Run) -> Vec<String> {
     let ranked = ranked(run, Phase::Evaluation).into_iter().enumerate();
     ranked
-        .filter(|(rank, series)| *rank == 0 || !series.is_about(LENGTH) && series.name != "standard_error")
+        .filter(|(position, series)| *position == 0 || !series.is_about(LENGTH) && series.name != "standard_error")
         .map(|(_, series)| series.name)
         .collect()
 }
@@ -121,7 +129,7 @@ pub fn is_among(series: &Series, results: &[(Phase, String)]) -> bool {
     (series.steps.is_empty() || has(Phase::Training)) && (series.evals.is_empty() || has(Phase::Evaluation))
 }
 
-/// The series of a run: evaluations and the headline topics, then all others in the order of the program.
+/// Returns the leading series of a run, and then all others in the order of the program.
 pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let (leading, mut others) = untimed(run);
     others.extend(derived("seconds", run, |r| Some(r.total_seconds)));
@@ -140,7 +148,7 @@ pub fn untimed(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let metrics = logged(run).into_iter().chain(derived("sampled tokens", run, tokens));
     let (mut leading, mut others): (Vec<_>, Vec<_>) = metrics.partition(|s| s.steps.is_empty());
     for topic in [REWARD, KL, LENGTH, LOSS] {
-        leading.extend(leader(&others, topic).map(|i| others.remove(i)));
+        leading.extend(find_by_topic(&others, topic).map(|i| others.remove(i)));
     }
     (leading, others)
 }
@@ -169,7 +177,7 @@ pub fn direction(name: &str) -> Option<Direction> {
 }
 
 /// Index of the series that represents a topic: the policy's if several match, else the first in the program.
-fn leader(metrics: &[Series], topic: Topic) -> Option<usize> {
+fn find_by_topic(metrics: &[Series], topic: Topic) -> Option<usize> {
     topic.iter().find_map(|word| {
         let mut matching = metrics.iter().filter(|s| s.is_about(&[word]));
         let first = matching.clone().next();

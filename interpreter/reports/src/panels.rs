@@ -38,6 +38,7 @@ pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
     let runs = all_runs(variants);
     let iterations = iterations(&runs)?;
 
+    // The metrics at the top of the sweep's page come first. Other headline metrics follow, up to two rows of panels.
     let mut shown = metrics::results(&runs);
     for series in runs.iter().flat_map(|run| metrics::untimed(run).0) {
         let metric = (phase(&series), series.name);

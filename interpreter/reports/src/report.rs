@@ -1,4 +1,6 @@
 //! The page of a finished run.
+//!
+//! The results are the few metrics that get a large card at the top of the page. Functions receive them as `shown`.
 
 use rlhf_graph::display::number::{bytes, count, duration};
 
@@ -21,7 +23,8 @@ const MARKS: usize = 40;
 pub fn report_page(run: &Run) -> String {
     let runs = &[run];
     let mut shown = metrics::results(runs);
-    // Beside the paired error, that of a single evaluation would confuse.
+    // If the page shows a held-out gain with its paired standard error, the standard error of a single evaluation is
+    // left out, since the two are easily confused.
     shown.retain(|(_, name)| name != "standard_error" || run.held_out.gains.is_empty());
 
     let body = [
@@ -70,7 +73,7 @@ fn status(run: &Run) -> String {
 fn cards(run: &Run, shown: &[(Phase, String)]) -> String {
     let card = |(phase, name): &(Phase, String)| {
         let series = Series::logged(name, &run.steps, &run.evals).of_phase(*phase)?;
-        let plot = curve::plot(&series, iterations(&[run])?, &[], 13.0);
+        let plot = curve::plot(&series, iterations(&[run])?, &[], curve::LARGE_FIGURE_MARGIN);
         Some(results::card(*phase, name, &results::figures(&series), &plot))
     };
     results::row(&shown.iter().filter_map(card).collect::<String>(), &legend(run))
@@ -99,15 +102,14 @@ fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let marks: Vec<f64> = run.evals.iter().map(|r| r.iteration as f64).collect();
     let marks = if marks.len() > MARKS { &[] } else { &marks[..] };
 
-    let figures = |class: &str, group: &[Series], left: f64| {
+    let figures = |class: &str, group: &[Series], left_margin: f64| {
         let figures = group.iter().filter(|s| !metrics::is_among(s, shown));
-        let figures: String = figures.map(|s| curve::figure(s, iterations, marks, left)).collect();
+        let figures: String = figures.map(|s| curve::figure(s, iterations, marks, left_margin)).collect();
         if figures.is_empty() { figures } else { format!("<div class=\"{class}\">\n{figures}</div>\n") }
     };
-    match figures("leading", &leading, 13.0) + &figures("others", &others, 20.0) {
-        content if content.is_empty() => content,
-        content => section("Other metrics", Summary::RULE, &content),
-    }
+    let content = figures("leading", &leading, curve::LARGE_FIGURE_MARGIN)
+        + &figures("others", &others, curve::SMALL_FIGURE_MARGIN);
+    if content.is_empty() { content } else { section("Other metrics", Summary::RULE, &content) }
 }
 
 /// The measured peak memory of rank 0 beside the forecast for its device, then the forecast for all devices.

@@ -117,15 +117,14 @@ fn turns(sample: &Sample) -> String {
             text += &format!("\n{}({})", function["name"].as_str().unwrap_or_default(), function["arguments"]);
         }
 
-        // An agent's messages have their thread, and the sampled ones their `model`.
+        // An agent may hold several conversations, called threads. All its messages have a `thread`, and those that a
+        // model sampled also have a `model`. Other episodes have neither, and all their assistant messages are sampled.
         let thread = message["thread"].as_u64();
         let model = message["model"].as_str();
         let label = thread.map_or(role.into(), |thread| format!("thread {thread} · {}", model.unwrap_or(role)));
-        let (class, reward) = if role == "assistant" && thread.is_some() == model.is_some() {
-            ("turn", rewards.next().filter(|r| **r != 0.0))
-        } else {
-            ("turn told", None)
-        };
+        let is_sampled = role == "assistant" && thread.is_some() == model.is_some();
+        let (class, reward) =
+            if is_sampled { ("turn", rewards.next().filter(|r| **r != 0.0)) } else { ("turn told", None) };
         let reward = reward.map_or(String::new(), |r| format!(" · {}", metric(*r)));
 
         format!(

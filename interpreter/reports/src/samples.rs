@@ -107,7 +107,8 @@ impl FromIterator<Sample> for Samples {
     }
 }
 
-/// Inserts a sample into a top list by reward: one per prompt, and the latest of equals.
+/// Inserts a sample into `kept`, the top [`SHOWN`] samples by reward, where `order` sorts the top one first. The list
+/// has at most one sample per prompt. Among equal rewards, the newer sample ranks higher.
 fn insert_ranked(kept: &mut Vec<Sample>, sample: &Sample, order: fn(f64, f64) -> Ordering) {
     let reward = |s: &Sample| s.reward.filter(|r| r.is_finite());
     let Some(new) = reward(sample) else {
@@ -126,7 +127,8 @@ fn insert_ranked(kept: &mut Vec<Sample>, sample: &Sample, order: fn(f64, f64) ->
     kept.truncate(SHOWN);
 }
 
-/// A response to each of the first prompts; more of them where there are few prompts.
+/// Chooses [`SHOWN`] samples: the first response to each prompt and then, if there are too few prompts, further
+/// responses.
 fn one_per_prompt(samples: &[Sample]) -> Vec<&Sample> {
     let is_new = |i: usize, s: &Sample| {
         let mut earlier = samples[..i].iter();

@@ -45,14 +45,14 @@ impl Summary {
 impl Series {
     /// Summarises the series by [`Summary::RULE`].
     pub fn summary(&self) -> Summary {
-        let (points, first, last) = match self.steps.len() {
+        let (points, first_window, last_window) = match self.steps.len() {
             0 => (&self.evals, 1, 1),
             _ => (&self.steps, 5, 10),
         };
         let count = points.len();
         let half = (count / 2).max(1).min(count);
-        let first = &points[..half.min(first)];
-        let last = &points[count - half.min(last)..];
+        let first = &points[..half.min(first_window)];
+        let last = &points[count - half.min(last_window)..];
 
         let iteration = |point: Option<&(f64, f64)>| point.map_or(0, |p| p.0 as usize);
         let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;

@@ -1,4 +1,6 @@
-//! The page and the image of a sweep. With one program neither shows a time, so the same runs always give the same bytes.
+//! The page and the image of a sweep.
+//!
+//! Only a sweep of several programs shows wall times. Repeating any other sweep therefore gives identical files.
 
 use rlhf_graph::display::number::count;
 

@@ -66,7 +66,8 @@ fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot_width: us
     TextRow { text: cells.into_iter().collect(), numbered, left_out }
 }
 
-/// `█ roll ████▌`, or `█3█▌` if the name does not fit; and whether it did.
+/// Draws a call as `█ roll ████▌`, or with its number as `█3█▌` if the name does not fit. Also returns whether the name
+/// fit.
 fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
     let mut cells = vec!['█'; width];
     // The half block keeps calls apart that follow each other.
@@ -76,8 +77,10 @@ fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
     let named = name.len() + 2 <= width;
     let label = if named { name } else { (number + 1).to_string().chars().collect() };
 
-    // A number that fills its bar replaces it; one that is longer is in the table alone.
-    let at = usize::from(label.len() + 2 <= width);
+    // The label follows one block if there is room, and otherwise starts at the edge. A number that is wider than the
+    // bar appears only in the legend.
+    let has_room_for_edges = label.len() + 2 <= width;
+    let at = if has_room_for_edges { 1 } else { 0 };
     if at + label.len() <= width {
         cells.splice(at..at + label.len(), label);
     }

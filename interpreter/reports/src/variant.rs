@@ -153,10 +153,11 @@ impl fmt::Display for Spread {
     }
 }
 
+/// Whether two runs are complete, and the same in everything but their seed.
 fn is_other_seed(a: &Run, b: &Run) -> bool {
     let is_seed_or_same = |(a, b): (&(String, String), &(String, String))| a.0 == b.0 && (a.0 == SEED || a.1 == b.1);
-    a.end.is_none()
-        && b.end.is_none()
+    let are_complete = a.end.is_none() && b.end.is_none();
+    are_complete
         && a.steps.len() == b.steps.len()
         && a.models == b.models
         && a.settings != b.settings

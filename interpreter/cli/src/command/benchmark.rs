@@ -60,7 +60,8 @@ fn baseline(args: &Benchmark, model: &SavedModel) -> Result<Option<Subject>> {
         None if args.baseline => base_model(model)?,
         None => return Ok(None),
     };
-    // A base in bf16 may have been trained in f32, and precision alone changes scores.
+    // Precision alone changes scores, so the baseline is evaluated in the dtype of the trained model, even if its own
+    // checkpoint has another.
     if let Some(dtype) = saved_dtype(model) {
         model_args["dtype"] = dtype.into();
     }
@@ -117,7 +118,8 @@ fn compare(scores: &mut [Score], baselines: Vec<Score>) {
     }
 }
 
-/// Adds scores to the run's, and to the model card.
+/// Writes `new` to the scores of the run, and rewrites the model card. A new score replaces the stored ones that have
+/// the same model, task and number of shots.
 fn store(model: &SavedModel, new: &[Score]) -> Result<()> {
     let mut scores = RunDir::new(&model.run).scores();
     scores

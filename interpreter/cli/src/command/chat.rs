@@ -73,18 +73,20 @@ pub fn chat(args: &Chat) -> Result<u8> {
 fn checkpoint(word: &str) -> Result<String> {
     let dir = Path::new(word);
     let is_checkpoint = [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).exists());
-    let Some(entries) = std::fs::read_dir(dir).ok().filter(|_| !is_checkpoint) else {
+    if is_checkpoint {
+        return Ok(word.into());
+    }
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        // An argument that is no directory may be the id of a model on the hub.
         return Ok(word.into());
     };
 
     // `policy.new` is a save in progress, and `policy-base` is the model before training.
     let is_language_model = |path: &PathBuf| {
-        path.extension().is_none()
-            && !path
-                .to_string_lossy()
-                .strip_suffix(files::BASE_SUFFIX)
-                .is_some_and(|trained| std::path::Path::new(trained).exists())
-            && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
+        let has_extension = path.extension().is_some();
+        let is_base =
+            path.to_string_lossy().strip_suffix(files::BASE_SUFFIX).is_some_and(|trained| Path::new(trained).exists());
+        !has_extension && !is_base && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
     };
     let mut models: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_language_model).collect();
     models.sort();

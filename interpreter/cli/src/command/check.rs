@@ -21,7 +21,7 @@ pub fn check(args: &Check) -> Result<u8> {
     let mut checker = Checker::new(&CheckOptions {
         on: args.on.clone(),
         all_rows: args.all_rows,
-        // CI checks untrusted pull requests.
+        // CI checks untrusted pull requests, so GitHub's format runs the program's Python code only with `--scripts`.
         no_scripts: args.no_scripts || args.format == Format::Github && !args.scripts,
         announce_scripts: args.format == Format::Human,
         observer: progress::verbose(),
@@ -35,7 +35,10 @@ pub fn check(args: &Check) -> Result<u8> {
         return Ok(show(args, &check_all(args, &mut checker, open_programs()), None));
     }
 
-    open_programs().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
+    // Only a program that has a file can be watched.
+    for program in open_programs() {
+        words::file(&program?, "watch")?;
+    }
     let mut watch = Watch::new()?;
     loop {
         let results = check_all(args, &mut checker, watch.open(&files, &params, &args.params, None)?);
@@ -115,10 +118,12 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
             }
 
             let is_last = i + 1 == results.len();
-            let watched = watched.filter(|_| is_last).map(|n| number::count(n, "file"));
-            let watched = watched.map_or(String::new(), |n| format!(", watching {n}"));
+            let watching = match watched {
+                Some(files) if is_last => format!(", watching {}", number::count(files, "file")),
+                _ => String::new(),
+            };
             output::err(&format!(
-                "{}: {} ({}){watched}\n",
+                "{}: {} ({}){watching}\n",
                 checked.name,
                 verdict(errors, warnings, count(Level::Hint)),
                 format_duration(checked.duration),

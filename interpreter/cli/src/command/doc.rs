@@ -110,6 +110,7 @@ fn module(path: &'static str) -> Option<Module> {
     Some(Module { path, doc: file.doc.trim().into(), functions: functions.collect() })
 }
 
+/// Extracts a function's signature, doc comment and body from the source `text` of its module.
 fn function(module: &'static str, text: &str, item: &ast::Item, declaration: &ast::Fn) -> Function {
     let source = text.get(item.span.range()).unwrap_or_default();
     // The signature ends with the result type, or else with the last parameter.
@@ -257,14 +258,19 @@ fn signature(line: &str) -> String {
     let mut text = String::new();
     let mut depth = 0;
     for c in line.chars() {
+        let is_in_parameter_list = text.contains('(') && !text.contains("\n)");
         match (c, depth) {
             ('(', 0) => text += "(\n  ",
             // The space after the comma completes the indentation.
-            (',', 1) if text.contains('(') && !text.contains("\n)") => text += ",\n ",
+            (',', 1) if is_in_parameter_list => text += ",\n ",
             (')', 1) => text += ",\n)",
             _ => text.push(c),
         }
-        depth += i32::from("([{".contains(c)) - i32::from(")]}".contains(c));
+        match c {
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth -= 1,
+            _ => {}
+        }
     }
     text
 }

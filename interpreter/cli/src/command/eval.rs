@@ -18,9 +18,11 @@ use scope::Scope;
 
 /// Prints the value, or with `--grad` an object of the value and its gradients.
 pub fn eval(args: &Eval) -> Result<u8> {
-    if args.expression.ends_with(".rlhf")
-        || program::shipped(&args.expression).is_some() && args.lets.is_empty() && args.batch.is_none()
-    {
+    // With inputs, a word such as `grpo` may name one of them rather than the shipped program.
+    let has_inputs = !args.lets.is_empty() || args.batch.is_some();
+    let names_program =
+        args.expression.ends_with(".rlhf") || (program::shipped(&args.expression).is_some() && !has_inputs);
+    if names_program {
         let name = shell::quoted(&args.expression);
         return Err(Error::usage(
             format!("`rlhf eval` computes an expression, and `{name}` is a program"),

@@ -66,8 +66,10 @@ fn instruction_lists(args: &Graph, program: &Program, mut graph: graph::Graph, m
     }
 
     diagnostics.retain(|d| d.level == Level::Error);
-    let placement = chosen.filter(|_| diagnostics.is_empty());
-    let placement = placement.ok_or_else(|| Error::from(diagnostics).with_sources(&sources))?;
+    let placement = match chosen {
+        Some(placement) if diagnostics.is_empty() => placement,
+        _ => return Err(Error::from(diagnostics).with_sources(&sources)),
+    };
     let dtype = dtypes::on(DeviceType::Cpu);
     Ok(lists::lists(&graph, &placement, &shapes, dtype))
 }

@@ -132,8 +132,8 @@ fn write_error(path: &Path, error: std::io::Error) -> Error {
     }
 }
 
-/// Copies the data and reward scripts that the program names beside its copy, whose folder its paths are relative to. Returns a
-/// status line for each.
+/// Copies the data files and reward scripts that the program names into `folder`, where the program's copy will look
+/// for them. Returns one line per file: that it was copied, that it exists already, or what the user must provide.
 fn copy_named_files(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Vec<String>> {
     let facts = &compiled.facts;
     let files = facts.data.iter().filter(|dataset| DataFormat::FILES.contains(&dataset.format));
@@ -156,7 +156,7 @@ fn copy_named_files(source: &Program, compiled: &Compiled, folder: &Path) -> Res
             continue;
         }
 
-        let from = rlhf_base::files::find(&source.folder, path).filter(|_| is_inside(path));
+        let from = if is_inside(path) { rlhf_base::files::find(&source.folder, path) } else { None };
         let original = from.and_then(|from| Some((std::fs::read(&from).ok()?, from)));
         match original {
             Some((bytes, from)) => {

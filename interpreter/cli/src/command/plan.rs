@@ -37,7 +37,8 @@ struct JsonPlan<'a> {
 pub fn plan(args: &PlanFor) -> Result<u8> {
     let files = [&args.output, &args.html, &args.svg];
     for (i, file) in files.into_iter().enumerate() {
-        if let Some(file) = file.as_ref().filter(|_| files[..i].contains(&file)) {
+        let is_repeated = files[..i].contains(&file);
+        if is_repeated && let Some(file) = file {
             return Err(Error::usage(
                 format!("`{}` is given for two outputs", file.display()),
                 "the plan, the page and the image each need their own file",
@@ -62,8 +63,9 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
     let plan = rlhf_driver::plan(&words::program(&args.words, &args.params)?, &options)?;
     report::print(Format::Human, &plan.sources, &plan.diagnostics);
 
-    // The probe for GPUs starts a Python, which may be the project's.
+    // Only forecasts for GPUs have a range of times.
     let assumes_cpu = args.on.is_none() && plan.forecast.range.is_none();
+    // Looking for a GPU starts a Python interpreter, possibly the project's own, which `--no-scripts` forbids.
     if assumes_cpu && !args.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) {
         super::mention_gpu("this plan is for the CPU; `--on gpus` plans for");
     }

@@ -67,7 +67,8 @@ pub fn show(error: &Error, args: &args::Sweep) {
     }
 }
 
-/// Opens the programs of `grpo,mine.rlhf`, and reads the params files, `name=a,b` and `program:name=a,b`.
+/// Parses the positional arguments and reads the params files. An argument is a list of programs (`grpo,mine.rlhf`),
+/// the values of a param (`lr=1e-5,1e-6`), or such values for one program only (`grpo:lr=1e-5,1e-6`).
 fn programs_and_params(args: &args::Sweep) -> Result<(Vec<Program>, Params)> {
     let (others, mut lists) = words::split(&args.words)?;
     let mut names = vec![];

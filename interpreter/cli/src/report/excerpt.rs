@@ -1,4 +1,7 @@
 //! Source text for display: long lines are truncated around their marked spans, and control characters are escaped.
+//!
+//! A mark is a byte range that a diagnostic underlines. Truncating and escaping both move bytes, so the marks are
+//! mapped through each of the two steps.
 
 use std::ops::Range;
 
@@ -44,8 +47,9 @@ impl Excerpt {
             start = end;
         }
 
-        // An escape symbol may have more bytes than its control character.
-        let shift = |at: usize| {
+        // Maps an offset into the escaped text, where a symbol may have more bytes than the control character that it
+        // replaces. An offset inside `\r\n` is special: the `\r` would be escaped if it ended the text.
+        let escaped_offset = |at: usize| {
             if text[..at].ends_with('\r') && text[at..].starts_with('\n') {
                 escape(&text[..at - 1]).len() + 1
             } else {
@@ -53,7 +57,7 @@ impl Excerpt {
             }
         };
         for mapped in &mut mapped {
-            *mapped = shift(mapped.start)..shift(mapped.end.max(mapped.start));
+            *mapped = escaped_offset(mapped.start)..escaped_offset(mapped.end.max(mapped.start));
         }
         let text = escape(&text).into_owned();
 
@@ -66,7 +70,10 @@ impl Excerpt {
     }
 }
 
-/// Returns the ranges of a line that are kept, sorted and disjoint. `start` is the line's offset in the text.
+/// Returns the byte ranges of a line that stay visible, sorted and disjoint. `start` is the line's offset in the text.
+///
+/// If the line is too long, its marks share `width` equally. Each gets a window that is centred on it, or that shows
+/// its beginning if the mark itself is too long. A line without marks keeps its beginning.
 fn kept_ranges(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<Range<usize>> {
     let whole = 0..line.len();
     let body_end = line.trim_end_matches(['\n', '\r']).len();

@@ -183,11 +183,15 @@ impl Terminal {
     fn iteration(&mut self, report: &Report) {
         let terminal = if self.mode == Mode::Json { console::Term::stderr() } else { console::Term::stdout() };
         let width = terminal.size_checked().map(|(_, columns)| usize::from(columns));
-        let table = self.table.take().filter(|table| table.width() == width).unwrap_or_else(|| {
-            let table = Table::new(report, self.iterations, width);
-            self.status(&table.header());
-            table
-        });
+        // The first iteration, and the first after the terminal was resized, lay out a new table and print its header.
+        let table = match self.table.take() {
+            Some(table) if table.width() == width => table,
+            _ => {
+                let table = Table::new(report, self.iterations, width);
+                self.status(&table.header());
+                table
+            }
+        };
         self.status(&table.row(report));
         self.table = Some(table);
 

@@ -54,6 +54,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         rows.push(("checkpoint", format!("{path}{note}")));
     }
     if run.checkpoints.is_empty() {
+        // Every trained model logs `MODEL.grad_norm`, so those metrics give the names of the models.
         let trained = names(&run.steps).filter_map(|name| name.strip_suffix(".grad_norm"));
         // A resumed run has the checkpoints of its earlier launch until it saves again.
         let earlier = |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
@@ -100,7 +101,9 @@ fn names(reports: &[Report]) -> impl Iterator<Item = &str> {
     keys.map(String::as_str).filter(move |name| is_shown(name, reports))
 }
 
-/// The totals of failed and of unscored responses. `first → last` would hide those in the middle of a run.
+/// Returns a summary row for each metric such as `score/failed` or `score/unscored` that was ever above 0, with its
+/// mean over all `reports`. The usual `first → last` would hide failures in the middle of a run. `unit` is the word for
+/// one report: "iteration" or "evaluation".
 fn shares_without_score<'r>(reports: &'r [Report], unit: &str) -> Vec<(&'r str, String)> {
     let names = reports.iter().flat_map(|report| report.metrics.keys()).filter(|name| is_share_without_score(name));
     let row = |name: &'r String| {

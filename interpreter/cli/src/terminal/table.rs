@@ -3,7 +3,8 @@
 use rlhf_lang::display::number;
 use rlhf_plan::job::{Report, is_shown};
 
-/// Column layout for one width of the terminal. No column is dropped: long names are stacked, and then a row takes more lines.
+/// The column layout for one terminal width. No column is ever dropped. If the columns do not fit, long names in the
+/// header are wrapped over several lines; if they still do not fit, each row takes several lines too.
 #[derive(Clone, Debug)]
 pub struct Table {
     /// The metrics, then [`TIMING`].
@@ -38,7 +39,9 @@ const DECIMALS: usize = 4;
 impl Table {
     /// Makes columns for the program's own metrics, taken from the first report. `width` is the terminal's, if that is known.
     pub fn new(first: &Report, iterations: usize, width: Option<usize>) -> Self {
-        let with_names_of = |name_width: fn(&str) -> usize| {
+        // `name_width` gives the width that a name needs: its full length, or that of its longest word if it is
+        // wrapped.
+        let lay_out = |name_width: fn(&str) -> usize| {
             let metrics = first.metrics.iter().filter(|(name, _)| is_program_metric(name) && is_shown(name, [first]));
             let metrics = metrics.map(|(name, value)| {
                 // The first value may grow tenfold before it needs an exponent.
@@ -50,11 +53,11 @@ impl Table {
             Table { columns: columns.collect(), iterations, trained_models, width }
         };
 
-        let wide = with_names_of(|name| name.chars().count());
+        let wide = lay_out(|name| name.chars().count());
         if wide.lines().len() == 1 {
             return wide;
         }
-        with_names_of(|name| words(name).map(|word| word.chars().count()).max().unwrap_or(0))
+        lay_out(|name| words(name).map(|word| word.chars().count()).max().unwrap_or(0))
     }
 
     /// The width of the terminal that it was made for.
@@ -68,7 +71,8 @@ impl Table {
         for (index, columns) in self.lines().into_iter().enumerate() {
             let mut names = Vec::from_iter(columns.iter().map(|column| column.stacked_name().into_iter()));
             for level in 0..names.iter().map(ExactSizeIterator::len).max().unwrap_or(0) {
-                let counter = if index + level == 0 { "iter" } else { "" };
+                let is_first_line = index == 0 && level == 0;
+                let counter = if is_first_line { "iter" } else { "" };
                 lines.push(self.line(counter, &columns, names.iter_mut().map(|name| name.next().unwrap_or_default())));
             }
         }
@@ -87,15 +91,23 @@ impl Table {
         let metrics = metrics.map(|column| cell(report.metrics.get(&column.name).copied().flatten(), column.width));
         let mut cells = metrics.chain([format!("{rate:.0}"), format!("{:.1}", report.total_seconds)]);
 
-        let mut counter = format!("{}/{}", report.iteration, self.iterations);
-        let line = |columns: Vec<&Column>| self.line(&std::mem::take(&mut counter), &columns, &mut cells);
-        let mut text = Vec::from_iter(self.lines().into_iter().map(line)).join("\n");
+        let counter = format!("{}/{}", report.iteration, self.iterations);
+        let mut lines = vec![];
+        for columns in self.lines() {
+            let label = if lines.is_empty() { counter.as_str() } else { "" };
+            lines.push(self.line(label, &columns, &mut cells));
+        }
+        self.with_call_times(lines.join("\n"), report)
+    }
 
+    /// Appends `= roll 3.1s + train 5.2s` to a row: the calls that took at least 1 % of the iteration, as far as they fit.
+    fn with_call_times(&self, mut text: String, report: &Report) -> String {
         let mut used = text.lines().last().map_or(0, |line| line.chars().count());
         let calls = report.seconds.iter().filter(|(_, seconds)| **seconds >= 0.01 * report.total_seconds);
         for (index, (name, seconds)) in calls.enumerate() {
             let term = format!(" {} {} {seconds:.1}s", if index == 0 { '=' } else { '+' }, self.call(name));
             used += term.chars().count();
+            // Two columns stay free for the ellipsis.
             if self.width.is_some_and(|width| used + 2 > width) {
                 return if index == 0 { text } else { text + " …" };
             }

@@ -1,4 +1,7 @@
 //! Change detection for watched paths, by content hash. Pure: the file system is passed as functions.
+//!
+//! A path is touched if the operating system has reported an event for it, which need not mean that its content
+//! differs. An empty set of touched paths means that events were lost, so any path may have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

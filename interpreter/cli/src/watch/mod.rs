@@ -101,8 +101,9 @@ impl Watch {
                 Err(_) => BTreeSet::from([name.into()]),
             });
             let reads = reads.chain(files.files.iter().cloned());
-            // A file that was read before it was watched may have changed unnoticed.
-            if !self.set_paths(&reads.chain(plan.map(PathBuf::from)).collect())? {
+            let has_new_paths = self.set_paths(&reads.chain(plan.map(PathBuf::from)).collect())?;
+            // A file that was read before it was watched may have changed unnoticed, so new paths need another pass.
+            if !has_new_paths {
                 return Ok(programs);
             }
         }

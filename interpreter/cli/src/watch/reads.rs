@@ -23,8 +23,9 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         _ => None,
     });
 
-    let (datasets, data): (Vec<&Data>, Vec<&Data>) = facts.data.iter().partition(|d| d.format == DataFormat::Hf);
-    for dataset in datasets {
+    let (hf_datasets, other_data): (Vec<&Data>, Vec<&Data>) =
+        facts.data.iter().partition(|d| d.format == DataFormat::Hf);
+    for dataset in hf_datasets {
         // A local directory is watched with the files of its split; hub datasets are not watched.
         if let Some(directory) = find(&program.folder, &dataset.path) {
             let cards = rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
@@ -35,14 +36,15 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         }
     }
 
+    // A reward may name a Python module instead of a file. The module is watched if it is a local file.
     let modules = scripts.clone().filter(|name| !name.ends_with(".py"));
     paths.extend(modules.filter_map(|name| UserCode::local_file(&program.folder, name)));
 
-    let files = data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
-    let parts = files.clone().flat_map(|data| rlhf_data::data_files(data, &program.folder)).flatten();
+    let file_data = other_data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
+    let parts = file_data.clone().flat_map(|data| rlhf_data::data_files(data, &program.folder)).flatten();
     paths.extend(parts.map(|part| part.path));
     let templates = facts.models.iter().filter_map(|model| model.template.as_ref());
-    for path in files.map(|d| &d.path).chain(scripts).chain(templates) {
+    for path in file_data.map(|d| &d.path).chain(scripts).chain(templates) {
         paths.insert(within(&program.folder, path));
         paths.insert(PathBuf::from(path));
     }

@@ -1,4 +1,8 @@
 //! A recorded batch: the tables that the terminal and the page share.
+//!
+//! A run records a batch for `--inspect`, or when it fails on one. A group is the responses of one rollout to one row
+//! of the data. It is shown as a table with a line per response and a column per value of the program. A push is the
+//! negative gradient of the loss with respect to a value.
 
 mod page;
 mod text;
@@ -38,7 +42,9 @@ struct Column<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// The group at a position among the recorded rows. A large group is reduced to the part with the response at fault.
+    /// Returns the responses to the recorded row at `position`, if there are any. A large group is divided into pages
+    /// of [`MAX_RESPONSES`], and one page is kept: the one with the response on which the run failed, or else the
+    /// first.
     fn at(record: &'a BatchRecord, rollout: &'a RecordedRollout, position: usize) -> Option<Group<'a>> {
         let members = rollout.responses.iter().filter(|response| response.group == position);
         let size = members.clone().count();
@@ -46,9 +52,11 @@ impl<'a> Group<'a> {
             let mut indices = rollout.axes.iter().zip(&response.index);
             indices.all(|(axis, index)| record.failed_at.get(axis).is_none_or(|failed| failed == index))
         };
-        let skipped = members.clone().position(is_at_fault).unwrap_or(0) / MAX_RESPONSES * MAX_RESPONSES;
+        let page = members.clone().position(is_at_fault).unwrap_or(0) / MAX_RESPONSES;
+        let skipped = page * MAX_RESPONSES;
 
-        // A table has the prompt and the response already.
+        // Texts get a column only if the program computes them. Data columns and members such as `roll.text` would
+        // repeat the prompt and the response.
         let is_shown = |value: &&RecordedValue| match value.elem {
             Elem::Text => value.kind == ValueKind::Binding && !value.name.contains('.'),
             _ => is_numeric(value),
@@ -64,7 +72,7 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// A sentence that names the columns which are computed from other responses alone.
+    /// A sentence that names the columns which are computed only from other rollouts, and not from this group's.
     fn foreign_columns(&self) -> Option<String> {
         let values = self.columns.iter().map(|column| column.value);
         let foreign = values.filter(|value| !value.sources.is_empty() && !value.sources.contains(&self.rollout.name));
@@ -87,7 +95,10 @@ impl<'a> Group<'a> {
 impl<'a> Column<'a> {
     fn name(&self) -> &'a str {
         let name = &self.value.name;
-        name.rsplit_once('.').filter(|_| self.value.kind == ValueKind::Push).map_or(name, |(_, push)| push)
+        match name.rsplit_once('.') {
+            Some((_, last_part)) if self.value.kind == ValueKind::Push => last_part,
+            _ => name.as_str(),
+        }
     }
 
     /// The name, with a mark if the value has a gradient.
@@ -111,6 +122,8 @@ impl<'a> Column<'a> {
         self.select(self.value.per_response.as_ref().unwrap_or(&self.value.value), response)
     }
 
+    /// Returns the part of `nested` that belongs to a response. `nested` has one level of lists per axis of the value,
+    /// and is indexed with the response's position along each axis that the value shares with the rollout.
     fn select(&self, nested: &'a Json, response: &RecordedResponse) -> &'a Json {
         let index =
             |axis: &String| response.index.get(self.rollout.axes.iter().position(|candidate| candidate == axis)?);
@@ -134,8 +147,9 @@ const TERM_HEADS: [&str; 4] = ["", "value", "total |push|", ""];
 fn term_rows(record: &BatchRecord) -> Vec<Vec<String>> {
     let mut rows = vec![];
     for (number, term) in record.terms.iter().enumerate() {
-        let name = if number == 0 { term.text.clone() } else { format!("term {number}") };
-        let text = if number == 0 { String::new() } else { term.text.clone() };
+        let is_whole_loss = number == 0;
+        let name = if is_whole_loss { term.text.clone() } else { format!("term {number}") };
+        let text = if is_whole_loss { String::new() } else { term.text.clone() };
         rows.push(vec![name, element_text(&term.value, Elem::Float), number::metric(term.total_push), text]);
     }
     rows

@@ -1,6 +1,9 @@
 //! A recorded batch on the page, with its tokens coloured by a value of the reader's choice.
 //!
 //! The page has no scripts. Each token has one CSS variable per value, and a radio button selects the variable that colours it.
+//!
+//! A group is the responses of a rollout to one row of the data. A shade is one value at one token, scaled to the range
+//! from -1 to 1.
 
 use rlhf_graph::display::markup::escaped;
 use rlhf_graph::display::number;
@@ -11,7 +14,7 @@ use crate::document::{prose, section, table};
 
 /// Groups of a rollout that are shown.
 const MAX_GROUPS: usize = 4;
-/// Tokens of a rollout that are shown, times the values that each has. This keeps it to about 2 MB.
+/// The maximum number of shades per rollout: shown tokens times values. It keeps the markup to about 2 MB.
 const MAX_SHADES: usize = 60_000;
 
 /// A section for each record.
@@ -43,7 +46,8 @@ struct Colouring<'a> {
     scale: f64,
 }
 
-/// The first groups of a rollout, below the choice of their colours. Radio buttons are grouped by their form.
+/// Renders up to [`MAX_GROUPS`] groups of a rollout, beginning with its `focus` group, below the radio buttons that
+/// choose the colouring. Each rollout is a `<form>`, so that its buttons are independent of the other rollouts'.
 fn rollout_form(record: &BatchRecord, rollout: &RecordedRollout) -> String {
     let positions = std::iter::once(rollout.focus).chain((0..MAX_GROUPS).filter(|position| *position != rollout.focus));
     let groups = Vec::from_iter(positions.filter_map(|position| Group::at(record, rollout, position)).take(MAX_GROUPS));
@@ -64,13 +68,15 @@ fn rollout_form(record: &BatchRecord, rollout: &RecordedRollout) -> String {
     let mut content = choices(&colourings);
     for (number, group) in groups.iter().enumerate() {
         let tokens: usize = group.responses.iter().map(|response| response.tokens.len()).sum();
-        if number > 0 && tokens > tokens_left {
+        // The first group is always shown, with shortened responses if necessary. The others must fit entirely.
+        let is_first = number == 0;
+        if !is_first && tokens > tokens_left {
             break;
         }
         let limit = if tokens > tokens_left { tokens_left / group.responses.len() } else { usize::MAX };
         tokens_left = tokens_left.saturating_sub(tokens);
 
-        let open = if number == 0 { " open=\"\"" } else { "" };
+        let open = if is_first { " open=\"\"" } else { "" };
         let table = group_table(group, &colourings, limit);
         content += &format!("<details{open}><summary>{}</summary>\n{table}</details>\n", prose(&group.title()));
     }
@@ -78,7 +84,8 @@ fn rollout_form(record: &BatchRecord, rollout: &RecordedRollout) -> String {
     format!("<form class=\"recorded\">\n{content}</form>\n")
 }
 
-/// The radio buttons, and the rules by which they act.
+/// Renders a radio button for each colouring, and the CSS rule that applies it while the button is checked. At first
+/// the push (the negative gradient of the loss) is checked, or else the last value.
 fn choices(colourings: &[Colouring]) -> String {
     let chosen = colourings.iter().position(|colouring| colouring.column.value.kind == ValueKind::Push);
     let chosen = chosen.or(colourings.len().checked_sub(1));

@@ -5,7 +5,7 @@ use rlhf_plan::batch_record::BatchRecord;
 
 use super::{Group, MEANS, PUSH, TERM_HEADS, remarks, term_rows, title};
 
-/// Characters of a response that a line has at least.
+/// The minimum width of the last column, which has the text of a response or of a loss term.
 const MIN_TEXT: usize = 24;
 const GAP: &str = "  ";
 
@@ -29,12 +29,15 @@ pub fn batch_text(record: &BatchRecord, path: &str, width: usize) -> String {
     String::from_iter(paragraphs.iter().map(|lines| format!("\n{}\n", lines.join("\n"))))
 }
 
+/// Formats the responses to one row of the data: a heading with their prompt, then a table with a line per response.
+/// Columns that do not fit into `width` go into further tables below.
 fn group_lines(group: &Group, width: usize) -> Vec<String> {
     let title = group.title();
     let context = one_line(&group.responses[0].context);
-    let hidden = (title.len() + context.chars().count() + 3).saturating_sub(width);
-    let ellipsis = if hidden > 0 { "…" } else { "" };
-    let mut paragraph = vec![format!("{title}: {ellipsis}{}", String::from_iter(context.chars().skip(hidden)))];
+    // A prompt that is too long loses its beginning. The 3 is for `: …`.
+    let hidden_chars = (title.len() + context.chars().count() + 3).saturating_sub(width);
+    let ellipsis = if hidden_chars > 0 { "…" } else { "" };
+    let mut paragraph = vec![format!("{title}: {ellipsis}{}", String::from_iter(context.chars().skip(hidden_chars)))];
 
     let responses = || group.responses.iter();
     let numbers = TextColumn::new("", (1..=group.responses.len()).map(|number| (group.skipped + number).to_string()));
@@ -44,7 +47,8 @@ fn group_lines(group: &Group, width: usize) -> Vec<String> {
     let mut table = vec![numbers.clone(), lengths];
     for column in &group.columns {
         let column = TextColumn::new(&column.head(), responses().map(|response| column.cell(response)));
-        if table.iter().chain([&column]).map(|column| column.width() + GAP.len()).sum::<usize>() + MIN_TEXT > width {
+        let columns_width: usize = table.iter().chain([&column]).map(|column| column.width() + GAP.len()).sum();
+        if columns_width + MIN_TEXT > width {
             paragraph.extend(lines(&table, &texts, width));
             paragraph.push(String::new());
             table = vec![numbers.clone()];

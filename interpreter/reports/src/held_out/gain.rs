@@ -1,4 +1,6 @@
 //! The change of a metric between two evaluations of the same prompts, with its paired standard error.
+//!
+//! Every array of two holds the earlier evaluation at index 0 and the later one at index 1.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,7 +22,7 @@ pub struct Gain {
     pub prompts: usize,
     pub rose: usize,
     pub fell: usize,
-    /// Prompts that are left out: the rows of the larger evaluation beyond the paired ones.
+    /// The number of prompts in the larger evaluation that are left out, because they do not have a value in both.
     pub unpaired: usize,
 }
 
@@ -50,7 +52,7 @@ impl<'a> Pair<'a> {
     /// The later value less the earlier one.
     pub fn change(&self) -> f64 {
         let [before, after] = self.values;
-        without_rounding(after - before, before)
+        zero_if_negligible(after - before, before)
     }
 }
 
@@ -66,12 +68,15 @@ impl Gain {
     /// of two weighted means. With equal weights it is the standard deviation of the differences over √n, as in a paired t-test.
     pub(super) fn of(name: &str, pairs: &[Pair], rows: usize) -> Option<Gain> {
         let iterations = pairs.first()?.rows.map(|row| row.iteration);
-        let totals = [0, 1].map(|side| pairs.iter().map(|pair| pair.weights[side]).sum::<f64>());
-        let means = [0, 1]
-            .map(|side| pairs.iter().map(|pair| pair.weights[side] * pair.values[side]).sum::<f64>() / totals[side]);
+        let total_weights = [0, 1].map(|side| pairs.iter().map(|pair| pair.weights[side]).sum::<f64>());
+        let means = [0, 1].map(|side| {
+            pairs.iter().map(|pair| pair.weights[side] * pair.values[side]).sum::<f64>() / total_weights[side]
+        });
 
+        // A prompt's contribution to the error of one weighted mean. Subtracting its two contributions cancels what the
+        // evaluations have in common, such as the prompt's difficulty.
         let influence =
-            |pair: &Pair, side: usize| pair.weights[side] * (pair.values[side] - means[side]) / totals[side];
+            |pair: &Pair, side: usize| pair.weights[side] * (pair.values[side] - means[side]) / total_weights[side];
         let squares: f64 = pairs.iter().map(|pair| (influence(pair, 1) - influence(pair, 0)).powi(2)).sum();
         let n = pairs.len() as f64;
 
@@ -80,7 +85,7 @@ impl Gain {
             iterations,
             means,
             standard_error: (n > 1.0)
-                .then(|| without_rounding((squares * n / (n - 1.0)).sqrt(), means[0].abs() + means[1].abs())),
+                .then(|| zero_if_negligible((squares * n / (n - 1.0)).sqrt(), means[0].abs() + means[1].abs())),
             prompts: pairs.len(),
             rose: pairs.iter().filter(|pair| pair.change() > 0.0).count(),
             fell: pairs.iter().filter(|pair| pair.change() < 0.0).count(),
@@ -89,7 +94,7 @@ impl Gain {
     }
 
     pub fn change(&self) -> f64 {
-        without_rounding(self.means[1] - self.means[0], self.means[0])
+        zero_if_negligible(self.means[1] - self.means[0], self.means[0])
     }
 
     /// `paired standard error, 128 prompts, iteration 0 → 30`
@@ -112,7 +117,7 @@ impl fmt::Display for Gain {
     }
 }
 
-/// A difference of numbers of some `size`, or 0 if it is within floating-point rounding.
-fn without_rounding(difference: f64, size: f64) -> f64 {
+/// Returns `difference`, or 0 if it is small enough to be the rounding error of numbers of magnitude `size`.
+fn zero_if_negligible(difference: f64, size: f64) -> f64 {
     if difference.abs() <= 1e-12 * size.abs() { 0.0 } else { difference }
 }

@@ -1,4 +1,7 @@
 //! The effect of training on held-out prompts: the gain of each metric, and a few prompts before and after.
+//!
+//! An evaluation stores one row per prompt, with the prompt's value of each metric. A gain is the change of a metric
+//! from the first stored evaluation to the last, over the prompts that have a value in both.
 
 mod gain;
 mod page;
@@ -39,7 +42,8 @@ struct Examples {
 }
 
 impl HeldOut {
-    /// `stored` has the iterations with a file of rows, and `read` returns the text of one. Unreadable lines are skipped.
+    /// Compares the first and the last stored evaluation of each metric. `stored` lists the iterations whose evaluation
+    /// has a file of rows, and `read` returns the text of that file for an iteration. Unreadable lines are skipped.
     pub fn read(run: &Run, stored: &[usize], read: impl Fn(usize) -> String) -> HeldOut {
         // `eval` blocks may run at different intervals, so each metric has its own first and last evaluation.
         let with_ends = |(name, _): (String, _)| {
@@ -60,10 +64,12 @@ impl HeldOut {
             let [before, after] = ends
                 .map(|iteration| Vec::from_iter(files[&iteration].iter().filter(|row| row.metrics.contains_key(name))));
             if !after.is_empty() {
-                held_out.add(name, (ends[0] != ends[1]).then_some(&before[..]), &after);
+                let has_two_evaluations = ends[0] != ends[1];
+                held_out.add(name, has_two_evaluations.then_some(&before[..]), &after);
             }
         }
 
+        // If no metric has values per row, nothing ranks the prompts, and the first ones serve as examples.
         if held_out.groups.is_empty()
             && let Some((_, [first, last])) = metrics.first()
         {
@@ -72,13 +78,17 @@ impl HeldOut {
         held_out
     }
 
-    /// Adds a metric. The first that has a gain, or else the first of all, chooses the examples.
+    /// Adds the gain of a metric, if it has one. `before` is none if only one evaluation is stored.
+    ///
+    /// The example prompts are chosen by the first metric that has a gain or, if none has, by the first metric.
     fn add(&mut self, name: &str, before: Option<&[&EvalRow]>, after: &[&EvalRow]) {
         let earlier = before.unwrap_or_default();
         let pairs = Pair::all(name, [earlier, after]);
         let gain = Gain::of(name, &pairs, earlier.len().max(after.len()));
 
-        if self.groups.is_empty() || self.gains.is_empty() && gain.is_some() {
+        let is_first_metric = self.groups.is_empty();
+        let is_first_gain = self.gains.is_empty() && gain.is_some();
+        if is_first_metric || is_first_gain {
             self.metric = name.into();
             self.is_unpaired = before.is_some() && gain.is_none();
             self.groups = if gain.is_some() { by_change(name, pairs) } else { by_value(name, after) };

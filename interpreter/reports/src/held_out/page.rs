@@ -11,7 +11,7 @@ use crate::document;
 use crate::responses::{prompt_of, response_of, unfinished};
 use crate::samples::Sample;
 
-/// Prompts of each kind that are visible without a click.
+/// The number of prompts in each group, such as "Better" or "Worse", that are visible without a click.
 const OPEN: usize = 2;
 /// Responses that are shown of each call of a row.
 const PER_CALL: usize = 2;
@@ -103,7 +103,8 @@ fn card(rows: &[EvalRow], name: &str) -> Option<String> {
     ))
 }
 
-/// A row's value and responses. A response repeats its prompt if that differs from the one `above`.
+/// Renders one evaluation of a prompt: its value of the metric `name`, and its responses. The card already shows the
+/// prompt of the sample `above`, so a response shows its own prompt only if that is different.
 fn column(row: &EvalRow, name: &str, above: &Sample) -> String {
     let score = value(row, name).map(|x| format!(" · {} <b>{}</b>", escaped(name), metric(x)));
     let mut markup = format!("<h4>iteration {}{}</h4>\n", row.iteration, score.unwrap_or_default());

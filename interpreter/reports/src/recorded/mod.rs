@@ -1,4 +1,8 @@
 //! The timeline that a run's ranks have recorded, and the iteration that stands for it.
+//!
+//! A launch is one start of the ranks, so a resumed run has several. A record holds one iteration of all ranks, as
+//! spans: a span is the time that one rank spent in one call. The report draws the iteration of median duration, and
+//! its window is the interval of time that the chart covers.
 
 mod page;
 mod slow_ranks;
@@ -36,7 +40,8 @@ struct Window {
 }
 
 impl RecordedTimeline {
-    /// Keeps the records of the last launch, since an earlier one may have had other machines and another plan.
+    /// Chooses the iteration to draw, and compares the speeds of the ranks. Only the records of the last launch count,
+    /// since an earlier launch may have had other machines and another plan. None if no iteration can be drawn.
     pub fn new(mut records: Vec<IterationRecord>) -> Option<RecordedTimeline> {
         let launch = records.iter().map(|record| (record.launch, record.ranks.len())).max()?;
         records.retain(|record| (record.launch, record.ranks.len()) == launch);
@@ -46,7 +51,8 @@ impl RecordedTimeline {
         let window = |index: usize| Some((index, Window::of(&records[index], find(records[index].iteration + 1))?));
         let mut candidates = Vec::from_iter((0..records.len()).filter_map(window));
 
-        // An overlapping iteration is drawn with the calls of its neighbours.
+        // If iterations overlap, a window also contains calls of the previous and the next iteration. So iterations are
+        // preferred whose two neighbours are recorded too.
         let is_complete = |(index, _): &(usize, Window)| {
             let IterationRecord { iteration, overlaps, .. } = records[*index];
             !overlaps || find(iteration - 1).and(find(iteration + 1)).is_some()
@@ -73,7 +79,8 @@ impl RecordedTimeline {
         work.fold(0.0, |sum, (start, end)| sum + end - start) / self.window.seconds()
     }
 
-    /// The calls in the drawn window as a forecast has them: each lasts from the start of its last rank to the end of all.
+    /// Converts the drawn window to the form of a forecast, with one block per call instead of one span per rank. A
+    /// block begins when the last rank enters the call, and ends when the last rank leaves it.
     fn iteration(&self) -> Iteration {
         let block = |spans: Vec<(usize, &TimedSpan)>| {
             let (first, span) = *spans.first()?;
@@ -117,14 +124,16 @@ impl Window {
     }
 }
 
-/// Each run of a model call, a reward or a move in an iteration, as the spans of its ranks in ascending order.
+/// Groups the spans of an iteration by call. Each item is one execution of a model call, a reward or a weight transfer,
+/// as `(rank, span)` in the order of the ranks. If a call runs several times, the n-th spans of all ranks belong
+/// together.
 fn calls(record: &IterationRecord) -> impl Iterator<Item = Vec<(usize, &TimedSpan)>> {
-    let mut rounds = HashMap::new();
+    let mut occurrences = HashMap::new();
     let mut calls: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (rank, span) in record.spans().filter(|(_, span)| span.kind.is_some()) {
-        let round = rounds.entry((rank, &span.name, span.copy)).or_insert(0);
-        calls.entry((&span.name, span.copy, *round)).or_default().push((rank, span));
-        *round += 1;
+        let occurrence = occurrences.entry((rank, &span.name, span.copy)).or_insert(0);
+        calls.entry((&span.name, span.copy, *occurrence)).or_default().push((rank, span));
+        *occurrence += 1;
     }
     calls.into_values()
 }
@@ -133,7 +142,7 @@ fn seconds(microseconds: u64) -> f64 {
     microseconds as f64 / 1e6
 }
 
-/// The value below which this fraction of the others lie, rounded down to one of them.
+/// Returns a quantile without interpolation: between two values, it takes the lower. None without values.
 fn quantile(values: impl Iterator<Item = f64>, fraction: f64) -> Option<f64> {
     let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);

@@ -40,10 +40,9 @@ pub fn warning(recorded: &RecordedTimeline) -> Option<String> {
 /// The sections "Time", "Timeline" and "Calls", and "Ranks" if there are several.
 pub fn sections(run: &Run, recorded: &RecordedTimeline) -> String {
     let record = recorded.drawn();
+    let has_resumed_since = record.iteration <= run.since;
     let (forecast, basis) = match (&recorded.forecast, &run.forecast) {
-        _ if record.iteration <= run.since => {
-            (None, "The run has resumed since, so its forecast may be for another plan.")
-        }
+        _ if has_resumed_since => (None, "The run has resumed since, so its forecast may be for another plan."),
         (Some(forecast), _) => (Some(forecast), "The forecast is for the real lengths of this iteration."),
         (None, Some(forecast)) => (Some(forecast), "The forecast assumes that all responses reach their limit."),
         (None, None) => (None, ""),
@@ -94,23 +93,26 @@ fn calls_note(median: &MedianIteration) -> String {
     let unlisted = measured.names().into_iter().filter(|name| !listed.contains(name));
     let unlisted = Vec::from_iter(unlisted.map(|name| format!("{name} {}", duration(measured.seconds_of(name)))));
 
-    let sentences = [
-        (measured.devices > 1).then(|| "A call is measured from when all its ranks have reached it.".to_string()),
-        (!unlisted.is_empty()).then(|| format!("Not in the forecast: {}.", unlisted.join(", "))),
-    ];
-    Vec::from_iter(sentences.into_iter().flatten()).join(" ")
+    let mut sentences = vec![];
+    if measured.devices > 1 {
+        sentences.push("A call is measured from when all its ranks have reached it.".to_string());
+    }
+    if !unlisted.is_empty() {
+        sentences.push(format!("Not in the forecast: {}.", unlisted.join(", ")));
+    }
+    sentences.join(" ")
 }
 
 /// The measured chart above the forecast one, on one axis.
 fn charts(recorded: &RecordedTimeline, median: &MedianIteration) -> String {
     let measured = &median.iteration;
     let expected = median.expected.as_ref();
-    let axis = expected.map_or(0.0, |expected| expected.seconds).max(measured.seconds);
+    let axis_seconds = expected.map_or(0.0, |expected| expected.seconds).max(measured.seconds);
     let names = expected.unwrap_or(measured).names();
 
-    let rows = shown_ranks(recorded, measured).into_iter().map(|rank| rank_row(recorded, rank, &names, axis));
-    let mut charts = vec![("Measured", Bars { ticks: timeline::ticks(axis), rows: rows.collect() })];
-    charts.extend(expected.map(|expected| ("Forecast", timeline::bars(expected, &names, axis))));
+    let rows = shown_ranks(recorded, measured).into_iter().map(|rank| rank_row(recorded, rank, &names, axis_seconds));
+    let mut charts = vec![("Measured", Bars { ticks: timeline::ticks(axis_seconds), rows: rows.collect() })];
+    charts.extend(expected.map(|expected| ("Forecast", timeline::bars(expected, &names, axis_seconds))));
 
     let pieces = charts.iter().flat_map(|(_, bars)| &bars.rows).flat_map(|row| &row.pieces);
     let legend = document::legend_of_classes(&Vec::from_iter(pieces.map(|piece| piece.class)));
@@ -118,6 +120,8 @@ fn charts(recorded: &RecordedTimeline, median: &MedianIteration) -> String {
     drawings.chain([legend]).collect()
 }
 
+/// Chooses the ranks to draw. A small run shows all. A large one shows its slowest ranks, and one healthy rank from
+/// each group of ranks that run the same calls.
 fn shown_ranks(recorded: &RecordedTimeline, measured: &Iteration) -> BTreeSet<usize> {
     if measured.devices <= MAX_SHOWN {
         return (0..measured.devices).collect();
@@ -129,15 +133,15 @@ fn shown_ranks(recorded: &RecordedTimeline, measured: &Iteration) -> BTreeSet<us
     healthy.chain(slow.iter().copied().take(MAX_SHOWN)).collect()
 }
 
-/// The spans of a rank on an axis of so many seconds.
-fn rank_row(recorded: &RecordedTimeline, rank: usize, names: &[&str], axis: f64) -> Row {
+/// Draws one rank's bar. Each span becomes a piece for its work, followed by a piece for the total of its waits.
+fn rank_row(recorded: &RecordedTimeline, rank: usize, names: &[&str], axis_seconds: f64) -> Row {
     let window = recorded.window;
     let mut pieces = vec![];
     for record in &recorded.records {
         for span in &record.ranks[rank].spans {
             let piece = |(start, end): (f64, f64)| Piece {
-                from: start / axis,
-                to: end / axis,
+                from: start / axis_seconds,
+                to: end / axis_seconds,
                 class: timeline::class(span.kind),
                 name: span.name.clone(),
                 short: timeline::number_of(&span.name, names),
@@ -164,7 +168,7 @@ fn rank_row(recorded: &RecordedTimeline, rank: usize, names: &[&str], axis: f64)
         name: format!("rank {rank}"),
         detail: format!(" on {}", recorded.drawn().ranks[rank].host),
         note: format!("{}{} working", if is_slow { "slow, " } else { "" }, percent(recorded.working_share(rank))),
-        track: window.seconds() / axis,
+        track: window.seconds() / axis_seconds,
         pieces,
     }
 }

@@ -12,11 +12,13 @@ use super::{calls, quantile};
 /// The least and the most iterations that a verdict rests on.
 pub const MIN_ITERATIONS: usize = 3;
 const MAX_ITERATIONS: usize = 8;
-/// A slow rank takes this multiple of its peers' time, in this share of the iterations.
+/// A rank is slow in an iteration if it takes at least this multiple of the expected time.
 const SLOWDOWN: f64 = 1.3;
+/// A rank is reported if it is slow in at least this fraction of the compared iterations.
 const SLOW_SHARE: f64 = 0.8;
-/// The least delay that counts: as a share of an iteration, and in seconds, below which the OS scheduler decides.
+/// A delay is ignored if it is below this fraction of an iteration.
 const MIN_DELAY_SHARE: f64 = 0.02;
+/// A delay is also ignored if it is below this many seconds, which the operating system's scheduler can cause.
 const MIN_DELAY: f64 = 0.05;
 /// The quantile of the peers' times that is expected. It is below the median, since one of two machines may be slow.
 const EXPECTED_QUANTILE: f64 = 0.34;
@@ -49,7 +51,8 @@ struct WorkTime {
 }
 
 impl RankSpeeds {
-    /// Compares the last of some consecutive records of a launch, whose iterations take so many seconds.
+    /// Compares the ranks over the last [`MAX_ITERATIONS`] of `records`, which are in order and from one launch.
+    /// `iteration_seconds` is the duration of a typical iteration.
     pub fn compare(records: &[IterationRecord], iteration_seconds: f64) -> RankSpeeds {
         let iterations = Vec::from_iter(records.iter().rev().take(MAX_ITERATIONS).map(work_times));
         let min_delay = MIN_DELAY.max(MIN_DELAY_SHARE * iteration_seconds);
@@ -71,7 +74,11 @@ impl RankSpeeds {
     }
 }
 
-/// The times of an iteration, by rank. Sampling counts only for a rank without other calls: CUDA graphs hide its waits.
+/// Returns each rank's measured and expected working time in one iteration, summed over its calls.
+///
+/// Ranks get different amounts of work. So each peer's time is first scaled by the largest ratio between the two ranks'
+/// loads (tokens, passes and so on), which bounds what the peer would have needed for this rank's work. The expected
+/// time is the [`EXPECTED_QUANTILE`] of those bounds.
 fn work_times(record: &IterationRecord) -> BTreeMap<usize, WorkTime> {
     let mut sampling = BTreeMap::<usize, WorkTime>::new();
     let mut passes = BTreeMap::new();
@@ -97,6 +104,8 @@ fn work_times(record: &IterationRecord) -> BTreeMap<usize, WorkTime> {
         }
     }
 
+    // CUDA graphs hide the waits during sampling, which makes those times less reliable. They are overwritten for every
+    // rank that also has times from other calls.
     sampling.extend(passes);
     sampling
 }

@@ -1,4 +1,6 @@
 //! Starts a rank on every GPU to check the collectives, and starts them again after a check that crashed or hung.
+//!
+//! Each finding is added to `DoctorJob::done`, and restarted ranks continue after the checks that are listed there.
 
 use std::path::Path;
 use std::time::Duration;
@@ -55,7 +57,7 @@ pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<
         };
 
         // Ranks that fail outside a check cannot connect, and would fail again.
-        let is_last = in_progress.is_none();
+        let failed_to_connect = in_progress.is_none();
         let finding = in_progress.unwrap_or_else(|| Finding {
             check: "rendezvous".into(),
             subject: format!("{gpus} GPUs"),
@@ -66,7 +68,7 @@ pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<
             Some(reason) => finding.because(reason),
             None => finding.hung(),
         });
-        if is_last {
+        if failed_to_connect {
             return Ok(Some(job.done));
         }
     }

@@ -1,4 +1,6 @@
 //! `--batch`: the values of a recorded batch as the inputs of an expression.
+//!
+//! A record is the file in which a run has stored one batch: its rollouts, and the values of the program's names.
 
 use std::path::Path;
 
@@ -28,28 +30,32 @@ impl Batch {
         Ok(Batch { record, program: path.parent().and_then(|dir| RunDir::new(dir).program().ok()) })
     }
 
-    /// Returns the recorded values that the command mentions and does not set itself.
+    /// Returns the recorded values that the expression needs, except those that the command line sets with `--let`
+    /// (`given`) or `name=value`.
     ///
-    /// The others are left out, since a selection can reuse an axis name and would conflict with them.
+    /// Passing all values would not work: a selection of responses can reuse the name of an axis, so two recorded
+    /// values may disagree about that axis.
     pub fn inputs(&self, args: &Eval, given: &[InputValue]) -> Result<Vec<InputValue>> {
         let (_, overrides) = words::split(&args.params)?;
-        let given =
+        let overridden =
             Vec::from_iter(given.iter().map(|given| &given.input.name).chain(overrides.iter().map(|(name, _)| name)));
         let is_wanted = |name: &String| {
-            // The functions of an edited program read the params of the run.
-            let was_set = self.program.iter().flat_map(|program| &program.params).any(|(set, _)| set == name);
-            !given.contains(&name) && (was_set || args.grad.contains(name) || mentions(&args.expression, name))
+            // A param that was set for the run is always passed, so that it also applies to an edited copy of the
+            // program that `--use` names.
+            let was_set_for_run = self.program.iter().flat_map(|program| &program.params).any(|(set, _)| set == name);
+            !overridden.contains(&name)
+                && (was_set_for_run || args.grad.contains(name) || mentions(&args.expression, name))
         };
 
         // Functions read states and columns implicitly, so these are always included.
-        let is_ambient = |value: &RecordedValue| {
+        let is_implicit = |value: &RecordedValue| {
             matches!(value.kind, ValueKind::State | ValueKind::Column)
                 && value.elem != Elem::Chat
-                && !given.contains(&&value.name)
+                && !overridden.contains(&&value.name)
         };
 
         let mut inputs = vec![];
-        for value in self.record.values.iter().filter(|value| is_wanted(&value.name) || is_ambient(value)) {
+        for value in self.record.values.iter().filter(|value| is_wanted(&value.name) || is_implicit(value)) {
             inputs.push(InputValue::typed(&value.name, value.elem, &value.axes, value.value.clone()));
         }
         // A rollout stands for its token ids, as in `len(roll, T)`.
@@ -79,7 +85,8 @@ impl Batch {
         }
     }
 
-    /// Names the values that had a gradient in the run, and are constants for `--grad`.
+    /// With `--grad`, warns about each other value in the expression that had a gradient in the run. The record has
+    /// only its numbers and not its formula, so no gradient flows through it here.
     pub fn warn_of_cut_gradients(&self, args: &Eval) {
         for RecordedValue { name, .. } in self.record.values.iter().filter(|value| value.has_gradient) {
             if !args.grad.is_empty() && !args.grad.contains(name) && mentions(&args.expression, name) {
@@ -105,6 +112,8 @@ impl Batch {
     }
 }
 
+/// Whether a value may derive from a reward, and is none for some response that the reward did not score. Older records
+/// lack `reads_score`, so only an explicit `false` rules a value out.
 fn has_unscored(value: &RecordedValue) -> bool {
     value.reads_score != Some(false) && value.elem == Elem::Float && !value.has_gradient && has_none(&value.value)
 }
@@ -122,7 +131,8 @@ fn mentions(expression: &str, name: &str) -> bool {
     words(expression).windows(name.len().max(1)).any(|window| window == name)
 }
 
-/// Nests the responses' token ids by their indices from `depth` to `axes`. All share their first `depth` indices.
+/// Arranges the token ids of responses as nested lists, with one level for each of the `axes` axes of their rollout:
+/// `ids[row][sample]` for two. Each recursive call groups `responses` by their index along the axis `depth`.
 fn nested_ids(responses: &[RecordedResponse], depth: usize, axes: usize) -> Value {
     if depth == axes {
         return json!(responses.first().map(|response| &response.ids));

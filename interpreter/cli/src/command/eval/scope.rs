@@ -9,11 +9,11 @@ use rlhf_lang::graph::Param;
 use crate::args::Eval;
 use crate::words;
 
-/// The texts whose names an expression sees.
+/// The program and the libraries whose names an expression can use.
 pub struct Scope {
-    /// The first program or task among them.
+    /// The first `--use` argument that is a program or a task, rather than a library.
     pub program: Option<Program>,
-    /// Modules and files, of which a later one hides an earlier one.
+    /// The modules and files of `--use`, including the program. If two define the same name, the later one wins.
     uses: Vec<String>,
 }
 
@@ -42,7 +42,8 @@ impl Scope {
         }
     }
 
-    /// Compiles the command's expression, with the command's params over those of the program.
+    /// Compiles the expression of the command line with the inputs `given`. Its `name=value` arguments override the
+    /// program's params. Fails if one of them names no param, or if `--grad` names an overridden param.
     pub fn compile(&self, args: &Eval, given: &[InputValue]) -> Result<Expression> {
         let (others, overrides) = words::split(&args.params)?;
         if let Some(word) = others.first() {
@@ -94,10 +95,14 @@ impl Scope {
 
 fn require_param(name: &str, params: &[Param]) -> Result<()> {
     let names = Vec::from_iter(params.iter().map(|param| param.name.as_str()));
-    let help = match &names[..] {
-        _ if names.contains(&name) => return Ok(()),
-        [] => format!("`--use FILE` names a program with params; an input is given as `--let {name}=…`"),
-        _ => format!("params: {}", names.join(", ")),
+    if names.contains(&name) {
+        return Ok(());
+    }
+
+    let help = if names.is_empty() {
+        format!("`--use FILE` names a program with params; an input is given as `--let {name}=…`")
+    } else {
+        format!("params: {}", names.join(", "))
     };
     Err(Error::usage(format!("`{name}=` names no param"), help))
 }

@@ -1,4 +1,7 @@
 //! Text form of every rank's instruction list.
+//!
+//! A copy is one instance of a model's weights, on certain ranks and with a certain sharding. Every rank's program
+//! lists all copies, so they are looked up in that of rank 0.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -109,6 +112,8 @@ impl Writer<'_> {
         format!("{} {}", self.graph.model(model).name, self.sharding(copy))
     }
 
+    /// Formats how a copy is stored, as in `d4t2p1 in f32`. Only settings that affect the weights are shown, which
+    /// excludes the ZeRO stages below 3.
     fn sharding(&self, copy: CopyId) -> String {
         let copy = self.programs[0].copy(copy);
         let layout = copy.mesh.layout;

@@ -35,7 +35,7 @@ const MAX_NAME_LENGTH: usize = 50;
 /// Memory that a pod requests for each rank. The program may exist only in the image, so its real need is not known.
 const GIB_PER_RANK: usize = 4;
 
-/// Prints the manifest.
+/// Prints the manifest to standard output, and tells the user which volume and secrets to create for it.
 pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
     let mut environment = Environment::of(&args.cluster.run);
     let servers = servers::on_node(&args.cluster, &args.engine, "0.0.0.0")?;
@@ -46,6 +46,7 @@ pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
         environment.settings.insert(Engine::URLS_VARIABLE.into(), Vec::from_iter(urls).join(" "));
     }
 
+    // The pods need a shared volume if the run saves or has inference servers. Otherwise it is optional.
     let volume = match job.directory {
         Directory::Unsaved if servers.is_empty() => args.volume.clone(),
         _ => Some(args.volume.clone().unwrap_or_default()),

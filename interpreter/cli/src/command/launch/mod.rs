@@ -46,6 +46,7 @@ pub fn launch(args: &Launch) -> Result<u8> {
     check_all_reduce()?;
     FaultPolicy::from_env()?;
 
+    // The arguments after `rlhf launch CLUSTER` are passed on as typed, except for the options of sbatch.
     let mut words: Vec<String> = std::env::args().skip(3).collect();
     if let Launch::Slurm(args) = args
         && !args.options.is_empty()
@@ -55,7 +56,8 @@ pub fn launch(args: &Launch) -> Result<u8> {
     }
     let job = describe_job(cluster, &words)?;
 
-    // Compiling learns the declared secrets. The program may exist only in the container.
+    // Compiling registers the values of secret params with `secrets::mask`, which detects them below. A program that
+    // cannot be opened is no error here, since it may exist only in the container.
     if let Ok(program) = program(run) {
         program.compile();
     }
@@ -97,7 +99,7 @@ struct ClusterJob {
     allocation: Allocation,
     /// GPUs that are reserved on each node, beside those of inference servers.
     gpus: Option<usize>,
-    /// The `--ranks` among the words.
+    /// The value of `--ranks` in `words`, whether the user gave it or [`describe_job`] added it.
     stated_ranks: Option<usize>,
     /// Ranks per node, as far as the command line determines it.
     ranks_per_node: usize,
@@ -110,11 +112,12 @@ struct ClusterJob {
 enum Directory {
     /// `--no-save` leaves nothing to resume, so the job is started once.
     Unsaved,
-    /// The arguments name it and resume there: `--resume`, or `--out` with `--continue`.
+    /// The user has asked to resume in this directory, with `--resume` or with `--out` and `--continue`.
     Resumed(PathBuf),
-    /// The arguments name it, and a restart needs `--continue`.
+    /// The user has named a new directory with `--out`. A restart must add `--continue`.
     New(PathBuf),
-    /// A restart needs `--continue`, and `--out` is named after the job: two submissions never share it.
+    /// The user has named no directory. The launcher derives `--out` from the job's id, so that two submissions never
+    /// share it. A restart must add `--continue`.
     PerJob,
 }
 
@@ -151,22 +154,32 @@ const LAUNCH_FLAGS: [&str; 11] = [
     "--server-image",
 ];
 
+/// Decides the nodes, GPUs and ranks of a job, and builds the `rlhf run` command that each node executes. `words` are
+/// the user's arguments; `--ranks`, `--device` and `--restarts` are added where the job implies them.
 fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     let run = &cluster.run;
     let file = match &run.resume {
-        Some(dir) => super::run::new_length(run).map(|_| dir.as_path())?,
+        Some(dir) => {
+            // This refuses a program that is named beside `--resume`.
+            super::run::new_length(run)?;
+            dir.as_path()
+        }
         None => Path::new(words::program_name(&run.words)?.0),
     };
 
-    let resumed = run.resume.as_ref().or(run.out.as_ref().filter(|_| run.continues));
+    let continued = if run.continues { run.out.as_ref() } else { None };
+    let resumed = run.resume.as_ref().or(continued);
     let stored = resumed.and_then(|dir| StoredRun::read(&RunDir::new(dir)).ok()).map(|earlier| earlier.job);
     let allocation = allocate(cluster, stored.as_ref())?;
     let nodes = allocation.nodes;
-    let gpus = cluster.gpus.map(usize::from).or(allocation.devices.filter(|_| allocation.device == DeviceType::Cuda));
+    let allocated_gpus = if allocation.device == DeviceType::Cuda { allocation.devices } else { None };
+    let gpus = cluster.gpus.map(usize::from).or(allocated_gpus);
 
     let reserved = gpus.or(allocation.devices).map(|devices| nodes * devices);
-    // With `--continue`, a job that reserves devices is placed on them as a new one is.
-    let stored = stored.filter(|_| run.resume.is_some() || reserved.is_none());
+    // With `--continue`, a job that reserves devices ignores the stored plan, and is placed on those devices as a new
+    // run would be.
+    let uses_stored_plan = run.resume.is_some() || reserved.is_none();
+    let stored = if uses_stored_plan { stored } else { None };
     let ranks = run.plan.ranks.or_else(|| planned_ranks(run, stored.as_ref(), &allocation)).or(reserved);
     if let Some(ranks) = ranks.filter(|ranks| !ranks.is_multiple_of(nodes)) {
         return Err(Error::usage(
@@ -182,9 +195,10 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     arguments.extend(forwarded_arguments(words));
     arguments.extend(params_of_files(run)?);
 
-    // A search needs the number of ranks. A layout, a plan file and a resumed run have their own.
+    // The search for a plan must be told the number of ranks. A layout, a plan file and a resumed run imply it.
     let has_plan = run.resume.is_some() || stored.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
-    let stated_ranks = run.plan.ranks.or(ranks.filter(|_| !has_plan || run.plan.options().is_auto()));
+    let needs_rank_count = !has_plan || run.plan.options().is_auto();
+    let stated_ranks = if needs_rank_count { ranks } else { run.plan.ranks };
     if run.plan.ranks.is_none()
         && let Some(ranks) = stated_ranks
     {
@@ -224,7 +238,8 @@ fn allocate(cluster: &ClusterRun, stored: Option<&Job>) -> Result<Allocation> {
     let device = requested_device(device)?.unwrap_or_default();
 
     // `--only-rank` needs one GPU, whatever the plan.
-    let gpus = cluster.gpus.filter(|_| device == DeviceType::Cuda && cluster.run.only_rank.is_none());
+    let plans_for_gpus = device == DeviceType::Cuda && cluster.run.only_rank.is_none();
+    let gpus = if plans_for_gpus { cluster.gpus } else { None };
     Allocation::new(cluster.nodes.map(usize::from), gpus.map(usize::from), device, on)
 }
 
@@ -262,7 +277,9 @@ fn planned_ranks(run: &Run, stored: Option<&Job>, allocation: &Allocation) -> Op
     if let Some(layout) = options.layout {
         return Some(layout.ranks());
     }
-    if let Some(job) = stored.filter(|_| run.plan == Plan::default()) {
+    if let Some(job) = stored
+        && run.plan == Plan::default()
+    {
         return Some(job.placement.ranks);
     }
 
@@ -314,7 +331,8 @@ fn fill(text: &str, values: &[(&str, String)]) -> String {
     let mut result = String::new();
     for line in text.lines() {
         let parts = line.split('@').enumerate().map(|(i, part)| {
-            let value = values.iter().find(|(name, _)| i % 2 == 1 && *name == part);
+            let is_placeholder = i % 2 == 1;
+            let value = values.iter().find(|(name, _)| is_placeholder && *name == part);
             value.map_or(part, |(_, value)| value)
         });
         let filled: String = parts.collect();

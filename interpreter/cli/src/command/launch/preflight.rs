@@ -44,7 +44,8 @@ pub fn check(launch: &Launch, args: &Run, job: &ClusterJob) -> Result<()> {
     Ok(())
 }
 
-/// Names a run directory, a plan, a program or a library that may exist only in a container.
+/// Returns the first input of the job that is missing on this machine, and so may exist only in the container: the run
+/// to resume, the plan file, the program, or a library that the program imports.
 fn absent_file(args: &Run) -> Option<String> {
     let plan = args.plan.options();
     if let Some(path) = args.resume.as_deref().into_iter().chain(plan.file()).find(|path| !path.exists()) {
@@ -55,6 +56,10 @@ fn absent_file(args: &Run) -> Option<String> {
         return Some(words::program_name(&args.words).ok()?.0.into());
     };
     let compiled = program.compile();
+    if compiled.graph.is_some() {
+        return None;
+    }
+    // An import that could not be read has no entry among the sources.
     let is_absent = |name: &&String| compiled.sources.iter().all(|(_, source)| source.name != **name);
-    compiled.imports.iter().find(is_absent).filter(|_| compiled.graph.is_none()).cloned()
+    compiled.imports.iter().find(is_absent).cloned()
 }

@@ -12,7 +12,9 @@ pub struct NodeServer {
     pub port: u16,
 }
 
-/// The servers of one node, which listen at `host`. Their ports count up from that of the program's first URL.
+/// Returns the commands of the `--servers` servers of one node, which listen at `host`. Their ports count up from the
+/// port in the program's first engine URL. Fails if the program does not have exactly one engine, or if an environment
+/// variable that should hold one of the engine's API keys is not set.
 pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<NodeServer>> {
     let Some(count) = args.servers else {
         return Ok(vec![]);
@@ -21,10 +23,10 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<N
     let program = super::program(&cluster.run)?;
     let graph = program.compile().graph.filter(|graph| graph.has_one_engine());
     let engines = graph.iter().flat_map(|graph| graph.engines());
-    let keys = Vec::from_iter(
+    let key_variables = Vec::from_iter(
         engines.flat_map(|(.., engine)| engine.token.as_deref().into_iter().chain(engine.admin_variable())),
     );
-    if let Some(key) = keys.iter().find(|key| std::env::var_os(key).is_none()) {
+    if let Some(key) = key_variables.iter().find(|key| std::env::var_os(key).is_none()) {
         return Err(Error::usage(
             format!("the servers need a key in `{key}`, which is not set"),
             format!("`export {key}=$(openssl rand -hex 16)` makes one"),

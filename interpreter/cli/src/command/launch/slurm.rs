@@ -37,7 +37,7 @@ pub fn launch(args: &Slurm, job: &ClusterJob) -> Result<u8> {
 /// Warns of sbatch options that reserve other nodes or GPUs than the job is planned for.
 fn warn_of_unplanned_resources(args: &Slurm, job: &ClusterJob) {
     let nodes = job.allocation.nodes;
-    let gpus = gpus_before(args, job, args.engine.servers.map_or(0, usize::from));
+    let gpus = gpus_used(args, job, args.engine.servers.map_or(0, usize::from));
 
     for (at, option) in args.options.iter().enumerate() {
         // The value is attached, or the next word: `-N3`, `--gres=gpu:h100:8`, `--nodes 3`.
@@ -54,7 +54,8 @@ fn warn_of_unplanned_resources(args: &Slurm, job: &ClusterJob) {
         } else {
             continue;
         };
-        if option.rsplit(['=', ':', ' ', 'N', 'G']).next() != Some(&planned.to_string()) {
+        let requested = option.rsplit(['=', ':', ' ', 'N', 'G']).next();
+        if requested != Some(&planned.to_string()) {
             output::err(&format!(
                 "warning: the job is planned without sbatch's `{option}`, so devices may be idle or missing; give `{flag} N` before the `--`\n"
             ));
@@ -95,8 +96,8 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
         "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
 
-    let servers = servers::on_node(&args.cluster, &args.engine, addresses(job).0)?;
-    let gpus = gpus_before(args, job, servers.len());
+    let servers = servers::on_node(&args.cluster, &args.engine, listen_address(job))?;
+    let gpus = gpus_used(args, job, servers.len());
     let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
 
     let srun = format!("srun --kill-on-bad-exit=1 --cpu-bind=none {}", words.join(" "));
@@ -124,16 +125,19 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     Ok(fill(SCRIPT, &values))
 }
 
-/// The address at which servers listen, and the shell words for the hosts at which the run reaches them.
-fn addresses(job: &ClusterJob) -> (&'static str, &'static str) {
-    match job.allocation.nodes {
-        1 => ("127.0.0.1", "127.0.0.1"),
-        _ => ("0.0.0.0", "$(scontrol show hostnames \"$SLURM_JOB_NODELIST\")"),
-    }
+/// The address at which the inference servers listen.
+fn listen_address(job: &ClusterJob) -> &'static str {
+    if job.allocation.nodes == 1 { "127.0.0.1" } else { "0.0.0.0" }
 }
 
-/// The GPUs of a node that the ranks and the first `servers` take.
-fn gpus_before(args: &Slurm, job: &ClusterJob, servers: usize) -> usize {
+/// A shell expression for the hosts at which the run reaches the inference servers.
+fn server_hosts(job: &ClusterJob) -> &'static str {
+    if job.allocation.nodes == 1 { "127.0.0.1" } else { "$(scontrol show hostnames \"$SLURM_JOB_NODELIST\")" }
+}
+
+/// Counts the GPUs of a node that the ranks and the first `servers` inference servers use. The ranks get the first
+/// GPUs, and the servers follow in order.
+fn gpus_used(args: &Slurm, job: &ClusterJob, servers: usize) -> usize {
     job.gpus.unwrap_or(0) + servers * usize::from(args.engine.server_gpus)
 }
 
@@ -147,14 +151,15 @@ fn server_lines(args: &Slurm, job: &ClusterJob, servers: &[NodeServer]) -> Strin
         args.server_env.iter().map(|dir| format!("PATH={}:\"$PATH\" ", quoted(&dir.join("bin").to_string_lossy())));
     let path: String = path.collect();
     let calls = servers.iter().enumerate().map(|(index, NodeServer { command, port })| {
-        let first = gpus_before(args, job, index) + 1;
-        let last = gpus_before(args, job, index + 1);
+        // The script selects a server's GPUs with `cut -f FIRST-LAST`, which counts from 1 and includes both ends.
+        let first = gpus_used(args, job, index) + 1;
+        let last = gpus_used(args, job, index + 1);
         format!("serve {port} {first}-{last} {}", quoted(&format!("{path}{command}")))
     });
 
     let values = [
         ("restarts", job.restarts.to_string()),
-        ("hosts", addresses(job).1.into()),
+        ("hosts", server_hosts(job).into()),
         ("calls", Vec::from_iter(calls).join("\n")),
     ];
     fill(SERVERS, &values).trim_end().into()
@@ -174,13 +179,15 @@ fn requeue_lines(job: &ClusterJob, srun: &str) -> Option<String> {
         }
     };
 
-    let signal = match job.restarts {
+    // The shell test for the exit codes that requeue the job. 130 means that the run was asked to stop, by the time
+    // limit or a preemption. Other codes above 128 are killed processes, which count only if restarts are allowed.
+    let exit_code_test = match job.restarts {
         0 => "-eq 130",
         _ => "-gt 128",
     };
     let values = [
         ("out", out),
-        ("signal", signal.into()),
+        ("signal", exit_code_test.into()),
         ("state", RESUME.into()),
         ("ranks", RANKS.into()),
         ("restarts", job.restarts.to_string()),

@@ -67,11 +67,15 @@ pub fn profile(args: &Profile) -> Result<u8> {
     };
     let world_sizes = match (args.ranks, &launched) {
         (Some(ranks), _) => vec![ranks],
-        (None, Some(launched)) => vec![launched.tasks * (gpus.len() / launched.on_node).max(1)],
+        (None, Some(launched)) => {
+            // A task is a process of the launcher. The tasks of a node divide its GPUs among them.
+            let ranks_per_task = (gpus.len() / launched.on_node).max(1);
+            vec![launched.tasks * ranks_per_task]
+        }
         (None, None) => rank_counts(max_ranks),
     };
 
-    let mut shared = vec![];
+    let mut measurements = vec![];
     for ranks in world_sizes {
         let out = folder.path().join(ranks.to_string());
         let local = LocalRanks::new(launched.as_ref(), Some(ranks))?;
@@ -79,13 +83,13 @@ pub fn profile(args: &Profile) -> Result<u8> {
         let threads = args.threads.map_or_else(|| machine::threads(local.count, local.on_node), usize::from);
         let job = ProfileJob { models: models.clone(), device, threads };
         match measure(&launcher, &local, &job, &out, &mut inbox)? {
-            Outcome::Measured(measurement) => shared.push(measurement),
+            Outcome::Measured(measurement) => measurements.push(measurement),
             Outcome::ReportedElsewhere => return Ok(0),
             Outcome::Interrupted => return Ok(signals::INTERRUPTED),
         }
     }
 
-    let measured = Machine { format_version: FORMAT_VERSION, processor, cores, shared, kind: Some(kind) };
+    let measured = Machine { format_version: FORMAT_VERSION, processor, cores, shared: measurements, kind: Some(kind) };
     let is_first_task = launched.is_none_or(|launched| launched.task == 0);
     if is_first_task {
         output::out(&speeds::table(&measured, device));
@@ -135,7 +139,8 @@ fn measure(
     let mut ranks = launcher.start_all("profile", local, &path, out, job.threads, inbox).map_err(failed)?;
 
     let label = format!("{}, {} each", number::count(local.ranks, "rank"), number::count(job.threads, "thread"));
-    let bar = if local.first == 0 { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
+    let has_rank_0 = local.first == 0;
+    let bar = if has_rank_0 { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     bar.enable_steady_tick(std::time::Duration::from_millis(200));
     bar.set_message(label.clone());
 

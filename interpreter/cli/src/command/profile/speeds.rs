@@ -7,7 +7,8 @@ use rlhf_plan::estimate::profile::{Op, Point};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::shape::ModelShape;
 
-/// Formats each model's throughputs, one line per rank count.
+/// Formats each model's throughputs with one line per rank count, then the bandwidths between ranks and between
+/// machines.
 pub fn table(machine: &Machine, device: DeviceType) -> String {
     let mut text = match device {
         DeviceType::Cpu => {
@@ -54,6 +55,7 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
         if let Some(Network { nodes, link }) = measurement.network {
             text += &format!(
                 "\n{nodes} machines reach each other at {:.3} Gb/s after {:.0} µs\n",
+                // `bandwidth` is one rank's share in bytes per second; this is the machine's total in gigabits.
                 link.bandwidth * measurement.ranks as f64 * 8.0 / 1e9,
                 link.latency * 1e6
             );
@@ -62,7 +64,10 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
     text
 }
 
-/// Returns a whole model's tokens per second in scoring, training, and decoding of one and of many sequences.
+/// Returns a model's tokens per second in scoring, in training, and in decoding one and many sequences.
+///
+/// A profile times one layer and the output head separately, at several batch sizes. The time of the model is that of
+/// the layer times the number of layers, plus that of the head.
 fn speeds(measurement: &Measurement, shape: &ModelShape) -> [f64; 4] {
     let points_of = |op: Op| {
         let points = measurement.profile.points.iter();

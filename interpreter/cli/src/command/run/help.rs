@@ -53,6 +53,7 @@ pub fn print(args: &Run) -> Result<u8> {
     Ok(u8::from(!compiled.diagnostics.is_empty()))
 }
 
+/// Formats the data, rewards and environments that `name=value` can replace, with the form of value that each takes.
 fn sources(compiled: &Compiled) -> String {
     let line = |Replaceable { name, keyword, columns }: &Replaceable| match (name.text.as_str(), *keyword) {
         ("score", _) if compiled.task.is_some() => {
@@ -65,7 +66,9 @@ fn sources(compiled: &Compiled) -> String {
     let mut lines = String::from_iter(compiled.replaceable.iter().map(line));
 
     let has_own_task_param = compiled.params.iter().any(|param| param.name == "task" && param.ty != "task");
-    if let Some(task) = compiled.task.filter(|_| !has_own_task_param) {
+    if let Some(task) = compiled.task
+        && !has_own_task_param
+    {
         let name = compiled.sources.get(task).name.trim_start_matches("task.");
         lines += &format!("  task=NAME|FILE  all of these at once; now `{name}`, and `rlhf new` lists the others\n");
     }
@@ -79,6 +82,8 @@ fn sources(compiled: &Compiled) -> String {
 
 /// The program's own params, its task's, and then the shared settings by subject.
 fn grouped_params(compiled: &Compiled) -> String {
+    // `compiled.params` also records replaced sources, the chosen task and `item.option=value`. These are not `param`
+    // declarations, so they are not listed.
     let is_declared = |param: &&Param| param.source().is_none() && !["task", "option"].contains(&&*param.ty);
     let declared = Vec::from_iter(compiled.params.iter().filter(is_declared));
     if compiled.task.is_none() {
@@ -111,6 +116,8 @@ fn params(title: &str, params: &[&Param]) -> String {
         if let Some(range) = &param.range {
             text += &format!(" in {range}");
         }
+        // `default` is source text and `value` is the value in effect. Once a param is overridden, the value of its
+        // default is known only if that text is a literal.
         match &param.default {
             Some(default) if param.overridden && is_literal(default) => text += &format!(" = {default}"),
             Some(_) if param.overridden => {}

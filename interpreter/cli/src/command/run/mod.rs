@@ -33,6 +33,8 @@ pub fn run(args: &Run) -> Result<u8> {
         ));
     }
 
+    // A cluster starts this command once per node or rank. All processes but the first are secondary, and print no
+    // progress.
     let secondary = launched.filter(|launched| launched.task > 0);
     let mode = match secondary {
         Some(_) => Mode::Secondary,
