@@ -95,6 +95,8 @@ fn checked_fallbacks(job: &Job, gpu: usize) -> Result<Fallbacks> {
 
 /// The union of all ranks' fallbacks, each with its reason of highest precedence.
 fn union_over_ranks(local: &Fallbacks, world: &dyn World) -> Result<Fallbacks> {
+    // Each fast path gets a code: the index of its reason in `REASONS`, or -1 if this rank keeps it enabled. The
+    // reasons are in rising precedence, so the maximum over the ranks is the one that counts.
     const REASONS: [Reason; 3] = [Reason::Slower, Reason::Forced, Reason::Faulty];
     let code = |path: &FastPath| local.get(path.name()).map_or(-1, |reason| *reason as i64);
     let codes = Tensor::from_slice(&FastPath::ALL.iter().map(code).collect::<Vec<_>>());

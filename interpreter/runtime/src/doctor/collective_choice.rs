@@ -1,4 +1,7 @@
 //! The choice of a run's collectives: NCCL's must pass their trial, and decoding may take the all-reduce in symmetric memory.
+//!
+//! The *trial* runs each collective once in child processes, before the run starts. An *objection* is a finding that
+//! speaks against a collective: it was wrong, failed, hung, was slower than its fallback, or could not be checked.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +39,7 @@ pub(super) fn choose_collectives(job: &Job, meeting: &Meeting, fallbacks: &mut F
         Some(finding) if finding.verdict == Verdict::Unchecked => {
             note(meeting, format!("the collectives were not checked: {}", describe(finding)));
         }
+        // A collective that belongs to no fast path has no fallback, so the run cannot do without it.
         Some(finding) if finding.fast_path.is_none() => return Err(collectives_failed(finding)),
         _ => {}
     }
@@ -96,7 +100,8 @@ fn choose_all_reduce(meeting: &Meeting, objection: Option<Finding>, fallbacks: &
 /// Opens the symmetric buffers of this rank's groups, and returns the finding of a failure.
 fn open_buffers(job: &Job, meeting: &Meeting, groups: &[Vec<usize>]) -> Result<Option<Finding>> {
     let world = &meeting.world;
-    // All groups connect first, since a rank that fails leaves out its later ones.
+    // Connect all groups before opening any buffer. A rank stops at the first buffer that fails to open, and its peers
+    // would otherwise wait for it to join their groups.
     let memberships = groups.iter().filter(|members| members.contains(&world.rank()));
     let groups = memberships.map(|members| world.group(members)).collect::<rlhf_comm::Result<Vec<_>>>()?;
 

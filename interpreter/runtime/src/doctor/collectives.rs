@@ -62,7 +62,7 @@ const COLLECTIVES: [(&str, CheckedCollective); 10] = [
 ];
 
 impl CheckedCollective {
-    /// The fast path without which a run does not need this collective.
+    /// The fast path that uses this collective, and is disabled if the check fails. None if there is no fallback.
     pub fn fast_path(self) -> Option<FastPath> {
         match self {
             CheckedCollective::CapturedAllReduce => Some(FastPath::CudaGraph),
@@ -134,7 +134,11 @@ pub fn collectives(job: &DoctorJob, rank_args: Option<&RankArgs>) -> Result<()> 
 
     let meeting = connect(rank_args, job.device, checks.timeout)?;
     let world = &meeting.world;
-    let report = |event| (world.rank() == 0).then(|| emit(event));
+    let report = |event| {
+        if world.rank() == 0 {
+            emit(event);
+        }
+    };
     if world.rank() == 0 {
         TrialCache::clear()?;
     }
@@ -182,6 +186,10 @@ fn connect(rank_args: Option<&RankArgs>, device: DeviceType, timeout: Duration) 
     Ok(meeting)
 }
 
+/// Runs one collective, compares its result with the expected one, and then times it.
+///
+/// Every rank contributes the same ramp of integers, multiplied by a factor that depends on the rank. So each rank can
+/// compute the expected result without communicating.
 fn examine_nccl(
     collective: CheckedCollective,
     meeting: &Meeting,
@@ -206,17 +214,17 @@ fn examine_nccl(
     let factor = |rank: usize| (rank % 8 + 1) as f64;
     let total: f64 = (0..ranks).map(factor).sum();
     let shard = |index: usize, factor: f64| ramp.narrow(0, index as i64 * len, len) * factor;
-    let whole = &ramp * factor(group_rank);
-    let part = shard(group_rank, factor(group_rank));
-    let received = part.zeros_like();
-    let exchanged = whole.zeros_like();
+    let all_shards = &ramp * factor(group_rank);
+    let local_shard = shard(group_rank, factor(group_rank));
+    let received = local_shard.zeros_like();
+    let exchanged = all_shards.zeros_like();
     let rows = vec![len; ranks];
 
     let graph = match (collective, device) {
         (CapturedAllReduce, Device::Cuda(gpu)) => {
             // A communicator connects at its first use, which a capture cannot hold.
             group.all_reduce(&exchanged, Combine::Sum)?;
-            Some(symmetric::capture(gpu, || group.all_reduce(&whole, Combine::Sum))?)
+            Some(symmetric::capture(gpu, || group.all_reduce(&all_shards, Combine::Sum))?)
         }
         _ => None,
     };
@@ -224,15 +232,15 @@ fn examine_nccl(
     let run = || -> Result<()> {
         match (collective, &graph) {
             (_, Some(graph)) => graph.launch()?,
-            (AllReduce | CapturedAllReduce | SymmetricAllReduce, _) => group.all_reduce(&whole, Combine::Sum)?,
-            (AllGather, _) => group.all_gather(&part, &whole)?,
-            (OverlappedAllGather, _) => group.begin_all_gather(&part, &whole)?.wait()?,
-            (ReduceScatter, _) => group.reduce_scatter(&whole, &part)?,
-            (OverlappedReduceScatter, _) => group.begin_reduce_scatter(&whole, &part)?.wait()?,
-            (AllToAll, _) => group.all_to_all(&whole, &rows, &exchanged, &rows)?,
-            (Broadcast, _) => group.broadcast(&whole, 0)?,
+            (AllReduce | CapturedAllReduce | SymmetricAllReduce, _) => group.all_reduce(&all_shards, Combine::Sum)?,
+            (AllGather, _) => group.all_gather(&local_shard, &all_shards)?,
+            (OverlappedAllGather, _) => group.begin_all_gather(&local_shard, &all_shards)?.wait()?,
+            (ReduceScatter, _) => group.reduce_scatter(&all_shards, &local_shard)?,
+            (OverlappedReduceScatter, _) => group.begin_reduce_scatter(&all_shards, &local_shard)?.wait()?,
+            (AllToAll, _) => group.all_to_all(&all_shards, &rows, &exchanged, &rows)?,
+            (Broadcast, _) => group.broadcast(&all_shards, 0)?,
             (Ring, _) => {
-                let sending = group.send(&part, (group_rank + 1) % ranks)?;
+                let sending = group.send(&local_shard, (group_rank + 1) % ranks)?;
                 group.receive(&received, previous)?;
                 sending.wait()?;
             }
@@ -243,20 +251,20 @@ fn examine_nccl(
     run()?;
 
     // The bytes over each link, as in the bus bandwidth of nccl-tests.
-    let peer_bytes = (ranks - 1) * bytes(&part);
+    let peer_bytes = (ranks - 1) * bytes(&local_shard);
     let (result, expected, moved) = match collective {
-        AllReduce | CapturedAllReduce | SymmetricAllReduce => (&whole, &ramp * total, 2 * peer_bytes),
+        AllReduce | CapturedAllReduce | SymmetricAllReduce => (&all_shards, &ramp * total, 2 * peer_bytes),
         AllGather | OverlappedAllGather => {
             let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(rank, factor(rank))).collect();
-            (&whole, Tensor::cat(&shards, 0), peer_bytes)
+            (&all_shards, Tensor::cat(&shards, 0), peer_bytes)
         }
-        ReduceScatter | OverlappedReduceScatter => (&part, shard(group_rank, total), peer_bytes),
+        ReduceScatter | OverlappedReduceScatter => (&local_shard, shard(group_rank, total), peer_bytes),
         AllToAll => {
             let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(group_rank, factor(rank))).collect();
             (&exchanged, Tensor::cat(&shards, 0), peer_bytes)
         }
-        Broadcast => (&whole, &ramp * factor(0), bytes(&whole)),
-        Ring => (&received, shard(previous, factor(previous)), bytes(&part)),
+        Broadcast => (&all_shards, &ramp * factor(0), bytes(&all_shards)),
+        Ring => (&received, shard(previous, factor(previous)), bytes(&local_shard)),
     };
     // The vote runs on the host, so that it does not depend on the collective under test. It is also a barrier.
     let is_wrong = vote::any(&*everyone, !result.equal(&expected))?;

@@ -83,7 +83,10 @@ fn agrees_at_all_sizes(group: &dyn Group, gpu: usize, kind: Kind) -> Result<bool
     Ok(all_agree)
 }
 
-/// Whether every replay leaves exactly NCCL's sum in `partial`, a matrix in symmetric memory.
+/// Whether the symmetric all-reduce of `partial`, a matrix in symmetric memory, always gives exactly NCCL's sum.
+///
+/// A step advances the inputs, writes a matrix product and all-reduces it. The inputs repeat after [`PERIOD`] steps.
+/// That many steps on ordinary tensors, which go through NCCL, give the expected sums for all `replays`.
 fn agrees(group: &dyn Group, gpu: usize, partial: &Tensor, replays: usize) -> Result<bool> {
     let (rows, width) = partial.size2()?;
     let ramp = |len| Tensor::arange(len, (Kind::Int64, partial.device()));

@@ -1,4 +1,6 @@
 //! The trial of the collectives before a run. Each rank has a child process try them, since a hung GPU is freed only by a kill.
+//!
+//! An *objection* is any finding other than [`Verdict::Agrees`]. The trial ends at the first objection on any rank.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -72,7 +74,8 @@ pub(super) fn first_objection(
     let vote = TrialVote::new(meeting, "trial")?;
     let is_first_of_machine = meeting.machines.of(rank_args.rank) == rank_args.rank;
     let cache = is_first_of_machine.then(|| TrialCache::new(&setting(meeting, checks))).transpose()?;
-    if !vote.any(cache.as_ref().is_some_and(|cache| !cache.has_passed()))? {
+    let machine_needs_trial = cache.as_ref().is_some_and(|cache| !cache.has_passed());
+    if !vote.any(machine_needs_trial)? {
         return Ok(None);
     }
     if rank_args.rank == 0 {
@@ -94,7 +97,8 @@ pub(super) fn first_objection(
     objection
 }
 
-/// Describes the trial as this machine's first rank sees it. Other machines are left out, since a scheduler picks them anew.
+/// The key under which a passed trial is cached. It describes only this machine's ranks and groups, since a scheduler
+/// may pair the machine with other ones in the next run.
 fn setting(meeting: &Meeting, checks: &CollectiveChecks) -> String {
     let local = meeting.machines.local_ranks(meeting.world.rank());
     let local_ranks = |members: &Vec<usize>| members.iter().map(|rank| local.binary_search(rank).ok()).collect();
@@ -169,6 +173,7 @@ impl TrialVote {
     /// The earliest of the ranks' objections.
     pub fn first_objection(&self, local_objection: Option<Finding>) -> Result<Option<Finding>> {
         if local_objection.is_some() {
+            // Compare-and-swap: only the first rank to object finds the key empty and stores its number.
             self.control.exchange(self.key, "", &self.ranks.group_rank().to_string())?;
         }
         if self.any(local_objection.is_some())?

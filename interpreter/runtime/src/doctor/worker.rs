@@ -1,4 +1,7 @@
 //! The process that runs checks: it compares each kernel with its fallback, and times both.
+//!
+//! A check may crash this process. So before each risky step it emits `Event::Checking` with the finding that the
+//! supervisor is to record if no further event arrives. That is why a verdict is set to `Failed` before a kernel runs.
 
 use std::path::Path;
 use std::time::Instant;
@@ -85,7 +88,8 @@ fn enable_checked(earlier: &[Check], findings: &[Finding]) {
     paths.filter(|path| !replaced.contains_key(path.name())).for_each(FastPath::enable);
 }
 
-/// Runs the fallback and then the kernel. Returns their cases, unless the model has no use for the kernel.
+/// Runs the fallback and then the kernel, and writes to `finding` whether their results agree. Returns the cases
+/// `[fallback, kernel]` for timing; none if the model does not use the kernel.
 fn compare<'s>(check: &Check, subject: &'s Subject, finding: &mut Finding) -> Result<Option<[Case<'s>; 2]>> {
     let first_run = |finding: &Finding| {
         emit(Event::Checking(finding.clone()));
@@ -149,6 +153,7 @@ fn max_magnitude(tensor: &Tensor) -> f64 {
     tensor.abs().max().double_value(&[])
 }
 
+/// Writes the times of both cases to `finding`. A kernel that is adopted only if faster may get the verdict `Slower`.
 fn time(check: &Check, [mut fallback, mut kernel]: [Case; 2], device: Device, finding: &mut Finding) -> Result<()> {
     // If timing the kernel returns an error, the verdict stays `Failed`.
     let verdict = std::mem::replace(&mut finding.verdict, Verdict::Failed);

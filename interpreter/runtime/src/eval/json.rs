@@ -60,10 +60,13 @@ fn number(x: f64, elem: Elem) -> Json {
 struct AxisLengths<'g> {
     graph: &'g Graph,
     dense: HashMap<AxisId, (usize, String)>,
+    /// A ragged axis has one length per row; none until a list for that row has been seen.
     ragged: HashMap<AxisId, (Vec<Option<usize>>, String)>,
 }
 
 impl AxisLengths<'_> {
+    /// Records the length of the list `json`, and recursively of the lists in it. `coordinates` says where `json`
+    /// stands in the input `name`.
     fn measure(
         &mut self,
         name: &str,
@@ -104,6 +107,7 @@ impl AxisLengths<'_> {
         let info = self.graph.axis(axis);
         let (expected, first_input) = if let AxisSize::Ragged(_) = info.size {
             let mut row = 0;
+            // `row` becomes the row-major index over the parent axes, and `rows` the product of their lengths.
             let mut rows = 1;
             for parent in &info.parents {
                 let length = self.dense.get(parent).map_or(0, |(n, _)| *n);
@@ -208,6 +212,7 @@ impl<'s> StorageIndex<'s> {
         Ok(position)
     }
 
+    /// Builds the nested lists below `coordinates` from `items`, which are in storage order.
     fn nest(&self, items: &[Json], coordinates: &mut Vec<usize>) -> Result<Json> {
         if coordinates.len() == self.axes.len() {
             return Ok(items[self.position(coordinates)?].clone());

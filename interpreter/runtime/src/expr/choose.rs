@@ -3,6 +3,9 @@
 //! All three are a gather: each element of the result has an index into the operand, so gradients flow
 //! back to the selected elements. Texts are gathered by the same indices. A token axis that is ragged over the
 //! selection's axis is replaced by one with the lengths of the selected responses.
+//!
+//! A subset, called `part` here and in [`Shapes`], is an axis that holds some positions of another axis, such as `D` in
+//! `rows D = B where …`.
 
 use std::cmp::Ordering;
 
@@ -35,6 +38,7 @@ impl Evaluation<'_> {
 
         let index = match expr.op {
             Op::Pick(axis) => pick_index(self.graph, axis, by, &self.shapes)?,
+            // The positions that this `top` keeps have been chosen earlier, and are stored as a subset.
             Op::Top { into, .. } if self.shapes.part(into).is_some() => subset_rows(into, &self.shapes)?,
             Op::Top { axis, into } => top_k(self.graph, (axis, into), &by, &self.shapes)?,
             Op::Restrict(part) => {
@@ -72,6 +76,7 @@ pub fn responses(
         }
     };
 
+    // Number all responses, and apply the selection to those numbers.
     let response_indices = Value::num(source_axes.to_vec(), &flat_indices(source_axes, &env.shapes)?);
     let chosen = gather(graph, &response_indices, &index, axes, &mut env.shapes)?;
     Ok(chosen.numbers()?.into_iter().map(|i| i as usize).collect())
@@ -114,7 +119,8 @@ fn pick_index(graph: &Graph, axis: AxisId, positions: Value, shapes: &Shapes) ->
     Ok(GatherIndex { axis, positions })
 }
 
-/// Top-k indices: largest first, stable among equals; none comes last.
+/// The positions along `axis` with the largest `by`, as many as the axis `into` is long. The largest comes first, equal
+/// values keep their order, and the value `none` (NaN) comes last.
 fn top_k(graph: &Graph, (axis, into): (AxisId, AxisId), by: &Value, shapes: &Shapes) -> Result<GatherIndex> {
     let mut axes: Vec<AxisId> = by.axes.iter().copied().filter(|a| *a != axis).collect();
     let length = shapes.length(axis)?;
@@ -151,7 +157,7 @@ fn gather(graph: &Graph, x: &Value, index: &GatherIndex, axes: &[AxisId], shapes
 
     let dense_axes = dims(&x.axes, shapes);
     let selects_rows = ragged.parents.contains(&index.axis) && !dense_axes.contains(&index.axis);
-    let Some(tokens) = axes.last().copied().filter(|_| selects_rows) else {
+    let (true, Some(&tokens)) = (selects_rows, axes.last()) else {
         return Err(Fault::new("a selection along an axis beside a ragged one"));
     };
 

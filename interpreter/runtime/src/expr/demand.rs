@@ -57,6 +57,8 @@ impl RowMasks<'_> {
     /// The operands of an expression, each with the rows at which it is read when the expression is read at `demanded`.
     fn operands(&self, id: ExprRef, demanded: &[bool]) -> Vec<(ExprRef, Vec<bool>)> {
         let expr = self.graph.expr(id);
+        // Usually a row of the result depends only on the same row of each operand. A selection or a keyed reduction
+        // along the row axis reads all rows, unless the selected rows are already known.
         let keeps_rows_apart = match expr.op {
             Op::Top { into, .. } if self.shapes.part(into).is_some() => true,
             Op::Pick(axis) | Op::Top { axis, .. } => self.graph.origin(axis) != self.rows,
@@ -80,6 +82,7 @@ impl RowMasks<'_> {
         expr.args.iter().take(read_operands).map(rows_of).collect()
     }
 
+    /// The type's axis that is the row axis or a subset of it.
     fn row_axis(&self, ty: &Type) -> Option<AxisId> {
         let of_rows = |a: &AxisId| self.graph.origin(*a) == self.rows;
         ty.axes.iter().copied().find(of_rows)

@@ -1,4 +1,7 @@
 //! One element of a value, identified in a way that does not depend on which rank holds it.
+//!
+//! An element is identified by its *number*: its row-major index if all sequences were padded to the longest. With a
+//! longest sequence of 10 tokens, token 3 of sequence 2 has the number 23 on every rank.
 
 use rlhf_comm::Combine;
 use rlhf_graph::{AxisId, Graph};
@@ -43,12 +46,13 @@ impl Element {
         })
     }
 
-    /// The index along the axis that `axis` is a selection of.
+    /// Translates an index along a subset to the index along the full axis. If `axis` keeps the rows 2 and 5, index 1
+    /// becomes 5.
     pub(crate) fn index_in_origin(&self, graph: &Graph, (axis, index): (AxisId, usize)) -> Option<usize> {
         self.grid.shapes.positions(axis, graph.origin(axis)).ok()?.get(index).copied()
     }
 
-    /// The number that a value has here, after broadcasting. Collective.
+    /// The entry of `value` at this position, after broadcasting. Collective.
     pub(crate) fn of(&self, value: &Value) -> Result<f64> {
         let PaddedAxes { axes, shapes, .. } = &self.grid;
         let is_here = self.grid.numbers()?.f_eq(self.number as f64)?;

@@ -47,7 +47,10 @@ pub(crate) fn gradients(graph: &Graph, loss: ExprRef, leaves: &[ExprRef], env: &
     Ok(LeafGradients { loss: loss.f_double_value(&[])?, at_leaves: leaves.iter().map(at_leaf).collect(), shapes })
 }
 
-/// The operation that gets a finite gradient and passes on one that is not, on the way from `loss` to one of `outputs`.
+/// Finds the operation that receives a finite gradient and passes on one that is not, between `loss` and `outputs`.
+///
+/// Autograd shows gradients only at leaves, so each probe evaluates the loss again with the expression in question as a
+/// leaf. The *users* of an expression are those that have it as a differentiable operand.
 pub(crate) fn non_finite_derivative(
     graph: &Graph,
     loss: ExprRef,
@@ -59,30 +62,36 @@ pub(crate) fn non_finite_derivative(
         Vec::from_iter(parts.iter().copied().filter(|user| graph.expr(*user).differentiable_args().contains(&id)))
     };
 
-    // Follows the bad gradient from an output towards the loss, as far as it goes.
+    // Walk from an output towards the loss, up to an expression whose gradient is not finite although the gradients of
+    // all its users are.
     let mut last_bad = None;
     let mut candidates = outputs.to_vec();
     for _ in 0..MAX_PASSES {
         let Some(id) = candidates.pop() else { break };
-        if let Some(fault) = first_non_finite(graph, loss, &[id], env)? {
-            last_bad = Some((id, fault));
+        if let Some(bad_element) = first_non_finite(graph, loss, &[id], env)? {
+            last_bad = Some((id, bad_element));
             candidates = users(id);
         }
     }
-    let Some((operand, mut fault)) = last_bad.filter(|_| candidates.is_empty()) else {
+    let ran_out_of_passes = !candidates.is_empty();
+    if ran_out_of_passes {
+        return Ok(None);
+    }
+    let Some((operand, mut bad_element)) = last_bad else {
         return Ok(None);
     };
 
-    // Cuts off its users one by one, until its gradient is finite.
+    // Turn the users into leaves one by one, which stops their gradients from reaching the operand. The user at which
+    // the operand's gradient becomes finite is the cause.
     let mut leaves = vec![operand];
     for user in users(operand).into_iter().take(MAX_PASSES) {
         leaves.push(user);
         if let Some(remaining) = first_non_finite(graph, loss, &leaves, env)? {
-            fault = remaining;
+            bad_element = remaining;
             continue;
         }
 
-        let (element, result) = fault;
+        let (element, result) = bad_element;
         let mut operands = vec![];
         if matches!(graph.expr(user).op, Op::Unary(_) | Op::Binary(_)) {
             operands.push((operand, element.of(&eval(graph, operand, env)?)?));

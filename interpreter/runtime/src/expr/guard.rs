@@ -4,6 +4,8 @@
 //! an overflow is NaN. So the element-wise operations of a branch are computed again on operands whose
 //! gradient is masked where the branch is not taken: the values are the same, and the masked
 //! gradient is dropped before it reaches a leaf.
+//!
+//! An expression is *live* if a gradient flows through it. Only live expressions need this guard.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,4 +1,8 @@
 //! Reductions by a key, computed by sorting. Every rank adds in the same order, so no plan changes their bits.
+//!
+//! Each element gets the reduction over all elements with an equal key, or with a key up to its own. A sum of `[1, 2,
+//! 4]` by the equal keys `[a, b, a]` is `[5, 2, 5]`. A *segment* is one position of the axes that are not reduced;
+//! elements of different segments are never combined.
 
 use rlhf_graph::{AxisId, KeyMatch, Reduce};
 use rlhf_kernels::philox;
@@ -42,18 +46,19 @@ pub(super) fn reduce(
     let x = Value::num(x.axes.clone(), &if op == Reduce::Count { present(x)? } else { x.tensor()? });
     let mut x = align(&x, axes, shapes)?;
     let mut key = align(&keys(key, shapes)?, axes, shapes)?;
-    let mut whole = shapes.clone();
+    let mut gathered_shapes = shapes.clone();
 
+    // A reduction across responses needs the tokens that other ranks hold, too.
     let gathered = shapes.sharded(axes).filter(|tokens| tokens.parents.iter().any(|a| along.contains(a)));
     if gathered.is_some() {
-        (x, whole) = with_all_tokens(&x, shapes, None)?;
+        (x, gathered_shapes) = with_all_tokens(&x, shapes, None)?;
         (key, _) = with_all_tokens(&key, shapes, None)?;
     }
 
     let kept = Vec::from_iter(axes.iter().copied().filter(|a| !along.contains(a)));
     let x = x.numbers()?;
     let key = key.numbers()?;
-    let segment = segments(&kept, axes, &whole)?;
+    let segment = segments(&kept, axes, &gathered_shapes)?;
     let element = |i: usize| KeyedElement { segment: segment[i] as u32, key: key[i], index: i as u32 };
     let mut order = Vec::from_iter((0..x.len()).filter(|i| !key[*i].is_nan()).map(element));
     order.sort_by(|a, b| a.segment.cmp(&b.segment).then(a.key.total_cmp(&b.key)));
@@ -62,6 +67,7 @@ pub(super) fn reduce(
     for segment in order.chunk_by(|a, b| a.segment == b.segment) {
         let mut statistics = Statistics::default();
         for equal in segment.chunk_by(|a, b| a.key == b.key) {
+            // Without this reset, the statistics also cover all smaller keys.
             if matching == KeyMatch::Equal {
                 statistics = Statistics::default();
             }
@@ -77,12 +83,12 @@ pub(super) fn reduce(
         }
     }
 
-    let mut results = Value::from_f64(axes.to_vec(), &results, &whole)?.tensor()?;
+    let mut results = Value::from_f64(axes.to_vec(), &results, &gathered_shapes)?.tensor()?;
 
     // If tokens were gathered, each rank keeps only the results at its own tokens.
-    if let Some((local_axis, whole_axis)) = gathered.zip(axes.last().and_then(|a| whole.ragged(*a))) {
+    if let Some((local_axis, gathered_axis)) = gathered.zip(axes.last().and_then(|a| gathered_shapes.ragged(*a))) {
         let held =
-            local_axis.lengths().into_iter().zip(&whole_axis.offsets).map(|(length, start)| *start..start + length);
+            local_axis.lengths().into_iter().zip(&gathered_axis.offsets).map(|(length, start)| *start..start + length);
         results = results.f_index_select(-1, &row_index(held, Device::Cpu))?;
     }
     Ok(match op {

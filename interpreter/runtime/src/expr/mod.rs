@@ -2,6 +2,12 @@
 //!
 //! Gradients flow from a root to every tensor in [`Env::values`] that requires them. A shared
 //! subexpression is computed once. Where ranks share the responses ([`Shapes::group`]), they all evaluate an expression together.
+//!
+//! Terms used in this folder:
+//! * *none* is the missing value of the language. A number that is none is stored as NaN.
+//! * A response is *unscored* if a reward gave none for it.
+//! * The *holder* of a response is the rank that has its tokens and texts.
+//! * An expression is *live* if a gradient can flow through it.
 
 mod choose;
 mod demand;
@@ -67,7 +73,8 @@ pub struct Env {
     pub token_counts: Rc<TokenCounts>,
     /// Values that replace those of these expressions while rounds are joined.
     pub pinned: HashMap<ExprRef, Value>,
-    /// Whether a score of this batch is none. Until then [`Unary::IsScored`] masks nothing, and a NaN ends the run as usual.
+    /// Whether a reward has left a response of this batch unscored. While this is false, [`Unary::IsScored`] is true
+    /// everywhere, so a NaN is not masked and ends the run as usual.
     pub has_unscored: bool,
 }
 
@@ -203,6 +210,7 @@ fn eval_with_shapes(graph: &Graph, root: ExprRef, env: &Env) -> Result<(Value, S
     Ok((value.map_err(|fault| fault.at(expr.span))?, evaluation.shapes))
 }
 
+/// The evaluation of some root expressions. `needed`, `live` and `memo` are indexed by [`ExprRef`].
 struct Evaluation<'a> {
     graph: &'a Graph,
     env: &'a Env,
@@ -233,6 +241,7 @@ impl<'a> Evaluation<'a> {
         for root in roots {
             needed[root.0 as usize] = true;
         }
+        // Operands precede their users, so one pass from the end marks everything that the roots depend on.
         for i in (0..len).rev().filter(|i| *i < graph.exprs.len()) {
             needed[i] &= !given.contains_key(&ExprRef(i as u32));
             if needed[i] {
@@ -272,13 +281,17 @@ impl<'a> Evaluation<'a> {
                 Op::Vocabulary(_) => continue,
                 _ if expr.args.iter().any(is_absent) => continue,
                 Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.eval_selection(id),
+                // These operations accept sharded operands as they are.
                 Op::Stop | Op::Regroup(_) | Op::Len(_) | Op::Keyed { .. } => self.eval_op(id),
                 _ if expr.args.iter().any(is_sharded) => self.eval_on_holders(id),
                 _ => self.eval_op(id),
             };
 
             // A pinned expression is still computed, for the axes that its selections make.
-            let value = self.env.pinned.get(&id).cloned().map_or(value, Ok);
+            let value = match self.env.pinned.get(&id) {
+                Some(pinned) => Ok(pinned.clone()),
+                None => value,
+            };
             let mut value = value.map_err(|fault| fault.at(self.graph.expr(id).span))?;
 
             if matches!(value.data, Data::Num(_)) && self.leaves.contains(&id) {
@@ -325,7 +338,8 @@ impl<'a> Evaluation<'a> {
     fn eval_op(&self, id: ExprRef) -> Result<Value> {
         let expr = self.graph.expr(id);
         let shapes = &self.shapes;
-        let shapes_and_tape = (shapes, self.env.tape.as_deref().filter(|_| self.live[id.0 as usize]));
+        let tape = if self.live[id.0 as usize] { self.env.tape.as_deref() } else { None };
+        let shapes_and_tape = (shapes, tape);
         let axes = &expr.ty.axes;
         let arg = |i: usize| -> Result<&Value> {
             let id = expr.args.get(i).ok_or_else(|| missing_operand(i))?;
@@ -383,6 +397,7 @@ impl<'a> Evaluation<'a> {
             Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
                 Err(Fault::internal("a selection is evaluated as an ordinary operation"))
             }
+            // The operands are the text, the index of the model and, for `tokens(response, after: prompt)`, the prompt.
             Op::OnText(TextOp::Tokens) if expr.args.len() > 2 => {
                 self.env.token_counts.of_responses(arg(0)?, arg(2)?, arg(1)?.as_f64()? as usize, axes, shapes)
             }

@@ -1,7 +1,10 @@
 //! Traces a NaN or an infinity back to the operation that made it from finite operands.
 //!
-//! Each such element gets a label, a number that grows in the order of evaluation. Labels flow beside the values, and the least one
-//! wins where several meet. So a NaN in a branch that is not taken, or in a row that is not selected, is never blamed.
+//! When an operation makes such an element, the element gets a *label*: a number that identifies the operation and the
+//! position. Earlier operations give smaller labels. Each later operation passes the labels of its operands on to the elements
+//! computed from them, and keeps the smallest if there are several. So the label of the final result names the first cause,
+//! and a NaN in a branch that is not taken, or in a row that is not selected, is never blamed.
+//!
 //! Everything here is collective.
 
 use std::collections::{BTreeSet, HashMap};
@@ -55,6 +58,7 @@ struct FaultyOperation {
 impl<'a> NonFiniteTrace<'a> {
     /// Labels the step's bindings from which `roots` are computed. `env` has the whole batch.
     pub fn new(graph: &'a Graph, roots: &[ExprRef], env: &Env) -> Result<Self> {
+        // Walk the nodes backwards, to find the bindings that the roots read directly or through other bindings.
         let mut read = BTreeSet::from_iter(roots.iter().flat_map(|root| values_read(graph, *root)));
         let mut bindings = vec![];
         for kind in Vec::from_iter(graph.kinds()).into_iter().rev() {
@@ -128,6 +132,7 @@ impl<'a> NonFiniteTrace<'a> {
             let inherited = self.inherited(id, &mut evaluation, &labels)?;
             let inherited = align(&inherited, &value.axes, &evaluation.shapes)?.tensor()?;
             let mut result_labels = inherited.f_masked_fill(&is_non_finite.f_logical_not()?, FINITE)?;
+            // An element that is not finite and has inherited no label was made by this operation.
             let is_new = is_non_finite.f_logical_and(&result_labels.f_eq(FINITE)?)?;
             if any(&is_new, &env.shapes)? {
                 result_labels = self.add_source(id, &evaluation)?.f_where_self(&is_new, &result_labels)?;
@@ -196,7 +201,8 @@ impl<'a> NonFiniteTrace<'a> {
         let labels = grid.numbers()? + first_label as f64;
 
         let is_elementwise = matches!(expr.op, Op::Unary(_) | Op::Binary(_));
-        let operands = expr.args.iter().filter(|_| is_elementwise).map(|arg| (*arg, evaluation.value(*arg).clone()));
+        let shown_args: &[ExprRef] = if is_elementwise { &expr.args } else { &[] };
+        let operands = shown_args.iter().map(|arg| (*arg, evaluation.value(*arg).clone()));
         self.sources.push(FaultyOperation {
             expr: id,
             first_label,
@@ -218,7 +224,8 @@ fn non_finite_elements(value: &Value, shapes: &Shapes) -> Result<Option<Tensor>>
     Ok(any(&mask, shapes)?.then_some(mask))
 }
 
-/// Reduces labels so that an unscored response hides no fault of another response.
+/// Takes the minimum of labels with `least`, but ignores [`UNSCORED`] wherever a real fault is present. As the smallest
+/// label, it would otherwise hide the faults of other responses.
 fn preferring_faults(labels: &Tensor, least: impl Fn(&Tensor) -> Result<Tensor>) -> Result<Tensor> {
     let faults = least(&without_unscored(labels)?)?;
     Ok(faults.f_where_self(&faults.f_ne(FINITE)?, &least(labels)?)?)

@@ -7,11 +7,12 @@ use super::Env;
 use crate::fault::Result;
 use crate::value::{Shapes, Value, numel, ragged_of};
 
-/// A frame's part of the key, beside its iteration.
+/// The parts of the Philox key that an [`Env`] supplies, apart from the iteration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RandomKey {
     pub seed: u64,
-    /// The round of `rounds:`. Its rows draw the numbers of their positions in the joined batch.
+    /// With `rounds:`, a batch is sampled in several rounds that are then joined. This is the current one, from 0. Rows
+    /// are numbered on from the earlier rounds, so that each round draws different numbers.
     pub round: usize,
 }
 

@@ -4,6 +4,9 @@
 //! adds nothing to a loss and never makes it NaN. `std` and `var` of one element are none unless biased.
 //!
 //! Along a sharded token axis each rank reduces its own tokens, and the results are all-reduced.
+//!
+//! A *segment* is the set of elements that give one result. In a mean over the tokens of each response, each response
+//! is a segment.
 
 use std::sync::Arc;
 
@@ -26,12 +29,12 @@ pub(super) enum Nones {
     Skipped,
 }
 
-/// Reduces `value` along `removed`; the result is over `axes`. `share` is a quantile's q.
+/// Reduces `value` along `removed`; the result is over `axes`. `q` is the level of a quantile, from 0 to 1.
 pub(super) fn reduce(
     value: &Value,
     op: Reduce,
     removed: &[AxisId],
-    (biased, share): (bool, f64),
+    (biased, q): (bool, f64),
     axes: &[AxisId],
     (shapes, tape): (&Shapes, Option<&Tape>),
     nones: Nones,
@@ -43,8 +46,8 @@ pub(super) fn reduce(
     // A quantile cannot be combined from per-rank results, so the tokens are gathered.
     let crosses_responses = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
     if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(crosses_responses) {
-        let (gathered, whole) = with_all_tokens(value, shapes, tape)?;
-        return reduce(&gathered, op, removed, (biased, share), axes, (&whole, tape), nones);
+        let (gathered, gathered_shapes) = with_all_tokens(value, shapes, tape)?;
+        return reduce(&gathered, op, removed, (biased, q), axes, (&gathered_shapes, tape), nones);
     }
 
     let x = match op {
@@ -56,7 +59,7 @@ pub(super) fn reduce(
     let x = &input.x;
 
     let mut data = match op {
-        _ if nones == Nones::Skipped => Data::Num(input.without_nones(op, biased, share)?),
+        _ if nones == Nones::Skipped => Data::Num(input.without_nones(op, biased, q)?),
         Reduce::Sum | Reduce::Count => Data::Num(input.sum(x)?),
         Reduce::Mean => Data::Num(input.mean()?),
         Reduce::Var => Data::Num(input.var(biased)?),
@@ -65,7 +68,7 @@ pub(super) fn reduce(
         Reduce::Min => Data::Num(input.max(&x.f_neg()?)?.f_neg()?),
         Reduce::Any => Data::Bool(input.sum(x)?.f_gt(0.0)?),
         Reduce::All => Data::Bool(input.sum(x)?.f_eq_tensor(&input.counts)?),
-        Reduce::Quantile => Data::Num(input.quantile(x, share)?),
+        Reduce::Quantile => Data::Num(input.quantile(x, q)?),
         Reduce::Argmax => Data::Num(input.argmax()?),
     };
 
@@ -83,7 +86,8 @@ pub(crate) fn along_sequence(value: &Value, op: Reduce, shapes: &Shapes) -> Resu
     reduce(value, op, &[*last], (false, 0.0), others, (shapes, None), Nones::Propagated).map(Some)
 }
 
-/// The sum of each row along `origin`, of which the value's axis `rows` may be a selection. Collective.
+/// Sums a value over all axes but `rows`, which is `origin` or a subset of it. Returns one sum per position of
+/// `origin`, with 0 outside the subset. Collective.
 pub(crate) fn sum_by_row(value: &Value, rows: AxisId, origin: AxisId, shapes: &Shapes) -> Result<Vec<f64>> {
     let others = Vec::from_iter(value.axes.iter().copied().filter(|axis| *axis != rows));
     let selected = match others[..] {
@@ -255,10 +259,12 @@ impl<'a> SegmentedInput<'a> {
         let centred = self.x.f_sub(&self.broadcast(&self.mean()?)?)?;
         let squares = self.sum(&centred.f_square()?)?;
 
-        // The mean of equal elements may be rounded, and their variance is 0 all the same.
+        // Equal elements must have a variance of exactly 0, even if their mean was rounded. They are equal if
+        // max(x) + max(-x), which is the maximum minus the minimum, is 0.
         let x = self.x.f_detach()?;
-        let largest = |x: &Tensor| self.segments.as_ref().map_or_else(|| self.max(x), |ids| self.largest(x, ids));
-        let is_constant = largest(&x)?.f_add(&largest(&x.f_neg()?)?)?.f_eq(0.0)?;
+        let detached_max =
+            |x: &Tensor| self.segments.as_ref().map_or_else(|| self.max(x), |ids| self.detached_max(x, ids));
+        let is_constant = detached_max(&x)?.f_add(&detached_max(&x.f_neg()?)?)?.f_eq(0.0)?;
         let squares = squares.f_masked_fill(&is_constant.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
 
         let degrees_of_freedom = if biased { self.counts.shallow_clone() } else { self.counts.f_sub_scalar(1.0)? };
@@ -268,7 +274,7 @@ impl<'a> SegmentedInput<'a> {
     }
 
     /// A reduction over the elements that are not none. The variance of a single one is 0.
-    fn without_nones(&self, op: Reduce, biased: bool, share: f64) -> Result<Tensor> {
+    fn without_nones(&self, op: Reduce, biased: bool, q: f64) -> Result<Tensor> {
         let is_none = self.x.f_isnan()?;
         let zeroed = self.x.f_masked_fill(&is_none, 0.0)?;
         let counts = self.sum(&is_none.f_logical_not()?.f_to_kind(Kind::Double)?)?;
@@ -293,7 +299,7 @@ impl<'a> SegmentedInput<'a> {
             Reduce::Std => variance()?.f_sqrt()?,
             Reduce::Max => max(&self.x)?,
             Reduce::Min => min()?,
-            Reduce::Quantile => self.quantile(&zeroed, share)?,
+            Reduce::Quantile => self.quantile(&zeroed, q)?,
             Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax => {
                 return Err(Fault::internal(format!("the reduction {op:?} takes no mask")));
             }
@@ -309,7 +315,7 @@ impl<'a> SegmentedInput<'a> {
             return if empty { self.sum(x) } else { Ok(x.f_amax(-1, false)?) };
         };
 
-        let best = self.largest(x, ids)?;
+        let best = self.detached_max(x, ids)?;
         let is_max = x.f_eq_tensor(&self.broadcast(&best)?)?.f_logical_and(&x.f_isfinite()?)?;
         let ties = self.sum(&is_max.f_to_kind(Kind::Double)?)?.f_detach()?.f_clamp_min(1.0)?;
         let zero = Tensor::from(0.0);
@@ -319,7 +325,7 @@ impl<'a> SegmentedInput<'a> {
     }
 
     /// Maximum of each segment, detached; NaN if an element is NaN, 0 for an empty segment.
-    fn largest(&self, x: &Tensor, ids: &Tensor) -> Result<Tensor> {
+    fn detached_max(&self, x: &Tensor, ids: &Tensor) -> Result<Tensor> {
         let numbers = to_f64s(x)?;
         let ids = to_i64s(ids)?;
         let result = self.filled_results(x, 0.0)?;
@@ -344,9 +350,12 @@ impl<'a> SegmentedInput<'a> {
         Ok(best.f_masked_fill(&self.counts.f_eq(0.0)?, 0.0)?)
     }
 
-    /// Quantile, interpolated between two elements that share the gradient. The order is that of `self.x`, and the
-    /// values are those of `x`: the result is none if an element of `x` is.
-    fn quantile(&self, x: &Tensor, share: f64) -> Result<Tensor> {
+    /// The quantile as a weighted sum: the two elements around it in sorted order get the weights of a linear
+    /// interpolation, and so share the gradient.
+    ///
+    /// The weights come from sorting `self.x` without its NaNs, and are applied to `x`. Pass `self.x` to propagate
+    /// NaNs, or a copy with zeros in their place to skip them.
+    fn quantile(&self, x: &Tensor, q: f64) -> Result<Tensor> {
         let numbers = to_f64s(&self.x)?;
         let width = self.x.size().last().copied().unwrap_or(0) as usize;
         let ids = self.segments.as_ref().map_or(Ok(vec![0; width]), to_i64s)?;
@@ -357,7 +366,7 @@ impl<'a> SegmentedInput<'a> {
 
         let mut weights = vec![0.0; numbers.len()];
         for sorted in order.chunk_by(|a, b| segment_of(a) == segment_of(b)) {
-            let position = share * (sorted.len() - 1) as f64;
+            let position = q * (sorted.len() - 1) as f64;
             weights[sorted[position.floor() as usize]] += 1.0 - position.fract();
             weights[sorted[position.ceil() as usize]] += position.fract();
         }

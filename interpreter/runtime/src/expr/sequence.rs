@@ -1,4 +1,7 @@
 //! Operations along a sequence axis: shifts and discounted sums per row, on packed tokens without padding.
+//!
+//! A *row* is one sequence, such as the tokens of one response. In shapes, `lead…` stands for any dense dimensions
+//! before the packed tokens.
 
 use std::sync::Arc;
 
@@ -163,7 +166,8 @@ pub(super) fn index(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Va
     align(&value, axes, shapes)
 }
 
-/// `y_t = x_t + decay_t · y_next`, where the sum runs from `from` and `y` beyond that end is 0.
+/// A discounted sum along each row, which starts at the end `from`. From the last token it is `y[t] = x[t] + decay[t] ·
+/// y[t + 1]`; from the first it reads `y[t - 1]` instead. Outside the row `y` is 0.
 pub(super) fn running_sum(
     x: &Value,
     decay: &Value,

@@ -1,4 +1,6 @@
 //! Expressions over sharded values: operations on texts run on the holders, and those that need all tokens gather them.
+//!
+//! The *holder* of a text is the one rank that has it.
 
 use rlhf_graph::{ExprRef, Op};
 use tch::{Device, Kind, Tensor};
@@ -9,26 +11,32 @@ use crate::fault::Result;
 use crate::value::{Data, Shapes, Value, align, ragged_of, row_index};
 
 impl Evaluation<'_> {
-    /// The value of an expression, if an operand has sharded texts. Collective.
+    /// Evaluates an operation of which an operand has sharded texts. Collective.
+    ///
+    /// An element-wise operation runs where the texts are: the first sharded operand decides which rank computes each
+    /// element, and operands with other holders are gathered. For any other operation, all texts are gathered on all
+    /// ranks.
     pub(super) fn eval_on_holders(&mut self, id: ExprRef) -> Result<Value> {
         let expr = self.graph.expr(id);
         let mut holders = None;
-        // Elements per token stay with their tokens, and have no holders of their own, even in a group of one rank.
+        // A result with one element per token is sharded along its token axis, and has no list of holders. So it does
+        // not count as element-wise here, even in a group of one rank.
         let tokens = expr.ty.axes.last().and_then(|axis| self.shapes.ragged(*axis));
         let is_elementwise = matches!(expr.op, Op::OnText(_) | Op::Binary(_) | Op::Select)
             && tokens.is_none_or(|tokens| tokens.responses.is_none());
 
-        // The operands are replaced by their local forms for this one operation.
+        // `eval_op` reads its operands from the memo. Put their local forms there, and restore the originals
+        // afterwards.
         let mut replaced = vec![];
         for arg in &expr.args {
             let mut value = self.value(*arg).clone();
             if is_elementwise && value.sharded_items().is_some() {
                 let Value { axes, data } = align(&value, &expr.ty.axes, &self.shapes)?;
-                // The first such operand decides where the operation runs.
-                if let Data::Sharded(sharded) = data
-                    && *holders.get_or_insert_with(|| sharded.holders.clone()) == sharded.holders
-                {
-                    value = Value::new(axes, sharded.items);
+                if let Data::Sharded(sharded) = data {
+                    let first_holders = holders.get_or_insert_with(|| sharded.holders.clone());
+                    if *first_holders == sharded.holders {
+                        value = Value::new(axes, sharded.items);
+                    }
                 }
             }
             let local = value.gathered(&self.shapes)?;
@@ -49,9 +57,9 @@ impl Evaluation<'_> {
 
 /// All-gathers numbers over a sharded token axis. Also returns the shapes in which that axis is whole. Collective.
 pub(super) fn with_all_tokens(value: &Value, shapes: &Shapes, tape: Option<&Tape>) -> Result<(Value, Shapes)> {
-    let mut whole = shapes.clone();
+    let mut gathered_shapes = shapes.clone();
     let (Some(ragged), Some((axis, _))) = (shapes.sharded(&value.axes), ragged_of(&value.axes, shapes)) else {
-        return Ok((value.clone(), whole));
+        return Ok((value.clone(), gathered_shapes));
     };
 
     let mut offsets = vec![0];
@@ -67,7 +75,7 @@ pub(super) fn with_all_tokens(value: &Value, shapes: &Shapes, tape: Option<&Tape
     let zeros = Tensor::f_zeros(sizes, (Kind::Double, Device::Cpu))?;
     let scattered = zeros.f_index_copy(-1, &row_index(held, Device::Cpu), &numbers)?;
 
-    whole.set_ragged(axis, ragged.parents.clone(), offsets);
+    gathered_shapes.set_ragged(axis, ragged.parents.clone(), offsets);
     let gathered = tape::all_reduce(&scattered, shapes, tape);
-    Ok((Value::num(value.axes.clone(), &gathered), whole))
+    Ok((Value::num(value.axes.clone(), &gathered), gathered_shapes))
 }

@@ -14,7 +14,8 @@ pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes
     Ok(Value::new(axes.to_vec(), data))
 }
 
-/// Gathers `x` `[.., S]` at `step` `[.., T]`.
+/// Gives each token the value of its reasoning step. `x` has one element per step, and `step` has for each token the
+/// index of its step within the response.
 pub(super) fn at_tokens(x: &Value, step: &Value, shapes: &Shapes) -> Result<Value> {
     let ((_, steps), (_, tokens)) =
         ragged_of(&x.axes, shapes).zip(ragged_of(&step.axes, shapes)).ok_or_else(steps_not_split)?;

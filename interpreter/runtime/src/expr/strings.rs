@@ -15,13 +15,15 @@ const MAX_TEXT_BYTES: u64 = 64_000_000;
 pub(super) fn apply(op: TextOp, expr: &Expr, args: &[&Value], graph: &Graph, shapes: &Shapes) -> Result<Value> {
     let axes = &expr.ty.axes;
     let mut operands = args.iter().map(|arg| align(arg, axes, shapes)?.scalars());
-    let xs = operands.next().ok_or_else(|| super::missing_operand(0))??;
+    let first_operand = operands.next().ok_or_else(|| super::missing_operand(0))?;
+    let xs = first_operand?;
     let ys = operands.next().transpose()?.unwrap_or_default();
     require_room(xs.iter().zip(&ys).map(|(x, y)| concatenated_bytes(op, x, y)))?;
 
-    let regex = matches!(op, TextOp::Matches | TextOp::Extract)
-        .then(|| compile(expr.args.get(1).map(|e| graph.expr(*e))))
-        .transpose()?;
+    let regex = match op {
+        TextOp::Matches | TextOp::Extract => Some(compile(expr.args.get(1).map(|pattern| graph.expr(*pattern)))?),
+        _ => None,
+    };
     let elem = graph.expr(expr.args[0]).ty.elem;
     let results = xs.iter().enumerate().map(|(i, x)| text_op(op, (x, elem), ys.get(i), regex.as_ref()));
     let wrong_type = || Fault::new(format!("this operation does not take {}", args[0].data.kind()));
@@ -42,7 +44,8 @@ pub(super) fn join_along(x: &Value, separator: &Value, axes: &[AxisId], shapes: 
     Ok(Value::from_text(axes.to_vec(), parts.into_iter().map(join).collect()))
 }
 
-/// The bytes that an operation concatenates; 0 if its result cannot grow by repeating it.
+/// The bytes to check for room before an operation: both texts of a concatenation, or the separators of a join. Other
+/// operations count as 0.
 fn concatenated_bytes(op: TextOp, x: &Scalar, y: &Scalar) -> usize {
     let bytes = |scalar: &Scalar| scalar.text().map_or(0, str::len);
     match (op, x) {

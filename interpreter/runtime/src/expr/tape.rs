@@ -18,7 +18,8 @@ use crate::value::Shapes;
 /// The recorded operations of one loss, which all ranks of an update evaluate in the same order.
 #[derive(Debug, Default)]
 pub struct Tape {
-    /// The process groups that together span the ranks with this rank's tokens.
+    /// The tensor-, pipeline- and context-parallel groups. Together they span this rank's replica, whose ranks all work
+    /// on the same tokens.
     replica: Vec<Arc<dyn Group>>,
     entries: RefCell<Vec<Entry>>,
 }
@@ -58,8 +59,12 @@ impl Tape {
         self.entries.borrow().len()
     }
 
-    /// Differentiates `loss`, which depends only on the entries before `position`. Adds this rank's share to the gradients of the
-    /// leaves, of hidden states and of the LM head.
+    /// Differentiates `loss`, which depends only on the entries before `position`. Adds this rank's share to the
+    /// gradients of the leaves, of hidden states and of the LM head.
+    ///
+    /// Autograd stops at the result of each entry. So this computes the gradient at the entry's input by hand, and adds
+    /// the term `input · gradient` to a surrogate loss. One ordinary backward pass over the surrogate then gives the
+    /// full gradient.
     pub fn backward(
         &self,
         graph: &Graph,
@@ -85,7 +90,8 @@ impl Tape {
             if let Entry::AllReduce { .. } = entry {
                 grad = shapes.all_reduce(&grad, Combine::Sum);
             }
-            if grad.any().int64_value(&[]) == 0 {
+            let is_all_zero = grad.any().int64_value(&[]) == 0;
+            if is_all_zero {
                 continue;
             }
 
@@ -119,7 +125,7 @@ impl Tape {
         self.entries.borrow_mut().push(Entry::Vocabulary(root, reduction));
     }
 
-    /// This rank's index among the ranks with its tokens, and their number.
+    /// This rank's index within its replica, and the number of ranks in the replica.
     pub(super) fn place_in_replica(&self) -> (usize, usize) {
         self.replica
             .iter()

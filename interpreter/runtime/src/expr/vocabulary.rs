@@ -7,6 +7,12 @@
 //!
 //! The program's value for a token is the address of its hidden state, a number, so selections and minibatches apply to it as to
 //! any other output. The states lie on the device of the rank that holds the token.
+//!
+//! An address is the row of the hidden state plus 1, so that 0 can mean that the token was not computed.
+//!
+//! Tokens are split twice. A *chunk* is the tokens whose logits come from one product with the LM head. A *slice* is
+//! the part of a chunk on which the formula is evaluated at once. A *source* is a forward pass whose distributions the
+//! formula reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,7 +29,9 @@ use crate::sizes::SIZES;
 use crate::value::{Data, Shapes, Value, align, numel};
 
 /// The axes within a slice: its tokens and the vocabulary.
-const AXES: [AxisId; 2] = [AxisId(0), AxisId(1)];
+const AXES: [AxisId; 2] = [TOKEN_AXIS, VOCABULARY_AXIS];
+const TOKEN_AXIS: AxisId = AxisId(0);
+const VOCABULARY_AXIS: AxisId = AxisId(1);
 
 /// The next-token distributions of a forward pass.
 #[derive(Debug)]
@@ -121,7 +129,7 @@ struct Tiling {
     vocabulary: i64,
     /// Tokens of a product with the head.
     chunk: i64,
-    /// Tokens of a chunk on which the formula runs at a time: with its gradient it holds about a dozen such tensors.
+    /// Tokens of a slice. The formula and its gradient hold about a dozen tensors of shape `[slice, vocabulary]`.
     slice: i64,
     /// The dtype in which the formula is computed.
     kind: Kind,
@@ -187,6 +195,7 @@ impl Evaluation<'_> {
         }
     }
 
+    /// Collects the inputs of the reduction `root`, and chooses this rank's tokens. Computes no logits yet.
     fn reduction(&self, root: ExprRef) -> Result<VocabularyReduction> {
         let axes = &self.graph.expr(root).ty.axes;
         let tokens = numel(axes, &self.shapes)?;
@@ -308,13 +317,13 @@ impl VocabularyReduction {
         let full = |tensor| Value::new(AXES.into(), Data::Num(tensor));
         let mut values = BTreeMap::new();
         let mut shapes = Shapes::default();
-        shapes.set(AXES[1], self.tiling.vocabulary as usize);
+        shapes.set(VOCABULARY_AXIS, self.tiling.vocabulary as usize);
         for (id, leaf) in leaves {
-            shapes.set(AXES[0], leaf.size()[0] as usize);
+            shapes.set(TOKEN_AXIS, leaf.size()[0] as usize);
             let value = match (self.sources.get(id), leaf.kind()) {
                 (Some(source), _) => full(source.distributions.logp(leaf)),
-                (None, Kind::Bool) => Value::new(vec![AXES[0]], Data::Bool(leaf.shallow_clone())),
-                (None, _) => Value::new(vec![AXES[0]], Data::Num(leaf.shallow_clone())),
+                (None, Kind::Bool) => Value::new(vec![TOKEN_AXIS], Data::Bool(leaf.shallow_clone())),
+                (None, _) => Value::new(vec![TOKEN_AXIS], Data::Num(leaf.shallow_clone())),
             };
             values.insert(*id, value);
         }
@@ -334,7 +343,7 @@ impl VocabularyReduction {
                 }
                 Op::Likeliest(axis) => {
                     let k = graph.most(axis).unwrap_or(1).min(self.tiling.vocabulary as usize);
-                    shapes.set(AXES[1], k);
+                    shapes.set(VOCABULARY_AXIS, k);
                     let (_, likeliest) = args[1].tensor()?.topk(k as i64, 1, true, true);
                     full(args[0].tensor()?.gather(1, &likeliest, false))
                 }
@@ -351,7 +360,9 @@ impl VocabularyReduction {
         Err(Fault::internal("the expression does not reduce the vocabulary axis"))
     }
 
-    /// Returns each operand that requires a gradient, with this rank's share of it.
+    /// Recomputes each chunk and propagates `grad`, the gradient at the result, through it. Accumulates into the
+    /// gradients of the trained sources' hidden states, and into `d_head`. Returns each operand that requires a
+    /// gradient, with this rank's share of that gradient.
     pub(super) fn backward(
         &self,
         graph: &Graph,

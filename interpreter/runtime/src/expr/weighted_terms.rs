@@ -2,6 +2,9 @@
 //!
 //! Above its [`Terms`] a loss is affine, so one backward pass over that upper part gives the weight of every element of every
 //! term, denominators included. The gradient at a response then needs only the terms at that response.
+//!
+//! For example, in `sum(x) / n` with the term `x`, each element of `x` has the weight `1 / n`. The *upper* part of the
+//! loss leads from the terms to the loss; the *lower* part leads from the model's outputs to the terms.
 
 use std::collections::HashMap;
 use std::rc::Rc;

@@ -4,7 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use rlhf_graph::{AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Graph, Member, NodeKind, Op, ValueId};
 
-/// The expressions that are computed from a source, through the `operands` of each operation.
+/// All expressions that satisfy `is_source`, or are computed from one that does. `operands` says which operands of an
+/// expression to follow. A name that the program binds is followed to its definition.
 pub fn dependents(
     graph: &Graph,
     is_source: impl Fn(&Expr) -> bool,
@@ -49,7 +50,8 @@ pub fn rewards(graph: &Graph) -> BTreeSet<ExprRef> {
 
     let is_source = |expr: &Expr| matches!(expr.op, Op::Len(_)) || reads_any(expr, &values);
     dependents(graph, is_source, |expr| match expr.op {
-        // Masks, denominators and the choice of rows weight no response by its merit.
+        // A reward that only enters a token mask, a denominator or the choice of rows does not make the result a
+        // reward. So these operands are not followed.
         _ if expr.ty.elem == Elem::Bool && is_ragged(graph, expr) => &[],
         Op::Binary(Binary::Div) | Op::Restrict(_) | Op::Pick(_) | Op::Top { .. } => &expr.args[..1],
         _ => &expr.args,

@@ -1,4 +1,7 @@
 //! R422 and R424: training a model on tokens that it did not sample, which come from another role's model or from `prefix:`.
+//!
+//! A *given* token is one that `prefix:` has put at the start of a response. Both guards mark the tokens in question,
+//! and ask [`Reach`] whether the gradient of the loss gets to any of them.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +49,9 @@ impl OtherRoles {
         let sampler = graph.maker(forward.rollout).filter(|kind| !kind.other_models().is_empty())?;
         let NodeKind::Generate { with: Some(with), .. } = sampler else { return None };
 
+        // Check the policy-gradient terms. A loss without any is checked as a whole, if it has only one forward call.
         let with_reach = |terms| Some((terms, reach(graph, train, forward, terms, GivenMasks::Evaluated)?));
-        let whole_loss = || with_reach(Terms::All).filter(|_| train.forwards.len() == 1);
+        let whole_loss = || if train.forwards.len() == 1 { with_reach(Terms::All) } else { None };
         let (terms, reach) = with_reach(Terms::PolicyGradient).or_else(whole_loss)?;
         Some(OtherRoles { forward: forward.clone(), roles: with.roles.clone(), terms, reach, span })
     }
@@ -58,6 +62,7 @@ impl OtherRoles {
         for (_, response) in rollout.own() {
             let mut roles = response.episode.iter().flat_map(|episode| episode.roles());
             let start = samplers.len();
+            // Each turn has one role. A turn ends at a reply of the environment, or at the end of the response.
             for end in response.env_tokens.iter().map(|reply| reply.before).chain([response.tokens.len()]) {
                 samplers.resize(start + end, roles.next().and_then(|role| self.roles.get(role).copied()));
             }
@@ -115,9 +120,14 @@ struct GivenTokens {
 
 impl GivenTokens {
     fn of(graph: &Graph, train: &Train, forward: &Forward, span: Span) -> Option<Self> {
-        graph.maker(forward.rollout)?.start().prefix.filter(|prefix| is_forced(graph, *prefix, train.model))?;
+        let prefix = graph.maker(forward.rollout)?.start().prefix?;
+        if !is_forced(graph, prefix, train.model) {
+            return None;
+        }
 
-        // A mask that reads `.given` is deliberate, unless it is inverted and leaves no sampled token.
+        // A mask that reads `.given` shows that the author has thought of the prefix, so terms under it get no warning.
+        // The exception is a loss that then trains no sampled token at all: its mask is probably inverted, and is
+        // evaluated.
         let policy_gradient = |masks| reach(graph, train, forward, Terms::PolicyGradient, masks);
         let trains_sampled = policy_gradient(GivenMasks::False).is_some();
         let reach = policy_gradient(if trains_sampled { GivenMasks::Closed } else { GivenMasks::Evaluated })?;

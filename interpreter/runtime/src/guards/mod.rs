@@ -37,14 +37,16 @@ impl<'a> Guards<'a> {
         let mut pending = foreign_tokens::guards(setup.graph);
         pending.extend(skipped_responses::guards(setup.graph));
 
-        // Every section that runs a node has its whole batch, so the first one suffices. Fake peers have no real batch.
+        // Every section that runs a node has its whole batch, so only the section of the node's first rank checks it.
+        // With `only_rank` the other ranks are simulated, and there is no real batch to check.
         let section = setup.program.section(setup.rank);
         let first_rank = |node: NodeId| setup.job.placement.mesh(node).map_or(0, |mesh| mesh.first);
         pending.retain(|(node, _)| section.contains(&first_rank(*node)) && setup.job.only_rank.is_none());
         Guards { setup, pending }
     }
 
-    /// Runs the guards of a node. Collective over the section, if there are any.
+    /// Runs the guards of a node, and removes those that warn, so that each warns only once. Collective over the
+    /// section, if the node has any guards.
     pub fn check(&mut self, node: NodeId, frame: &Frame) {
         let setup = self.setup;
         self.pending.retain(|(guarded, guard)| {

@@ -3,6 +3,10 @@
 //! The loss is rewritten into an expression that counts its paths to marked tokens. The marks replace `logp`, every operation adds
 //! up the counts of its operands, and an untaken branch or a factor of 0 ends a path. The gradient itself would not do: it is the
 //! sum over all terms, and only those that a reward weights are a policy gradient.
+//!
+//! For example, `mean(adv * logp)` becomes roughly `sum((adv != 0) * marks)`, where `marks` is 1 at the chosen tokens
+//! and 0 elsewhere. Only whether the result is positive matters. `.given` is true at the tokens that come from
+//! `prefix:`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -48,8 +52,9 @@ impl Reach {
         for id in subexpressions(graph, train.loss) {
             let expr = graph.expr(id);
             let mut total = Paths { all: (expr.op == Op::Value(logp)).then_some(id), rewarded: None };
-            let first = usize::from(expr.op == Op::Select);
-            for (position, operand) in (first..).zip(expr.differentiable_args()) {
+            // Operand 0 of an `if` is its condition, which has no gradient.
+            let first_differentiable = if expr.op == Op::Select { 1 } else { 0 };
+            for (position, operand) in (first_differentiable..).zip(expr.differentiable_args()) {
                 let through = builder.through(expr, position, paths[operand]);
                 total.all = builder.sum(expr, total.all, through.all);
                 total.rewarded = builder.sum(expr, total.rewarded, through.rewarded);
@@ -99,7 +104,7 @@ struct Builder<'g> {
     reads_given: BTreeSet<ExprRef>,
     /// The per-token expressions that tell tokens apart by their origin or position.
     reads_origin: BTreeSet<ExprRef>,
-    /// The results of [`Builder::is_nonzero`] and [`Builder::is_rewarded`] so far.
+    /// The results of [`Builder::where_nonzero`] and [`Builder::where_rewarded`] so far.
     nonzero: HashMap<ExprRef, Count>,
     rewarded: HashMap<ExprRef, Count>,
 }
@@ -134,12 +139,13 @@ impl<'g> Builder<'g> {
             return Paths::default();
         }
 
+        // A path becomes rewarded where it is combined with an operand that comes from a reward and has no gradient.
         let weight = match expr.op {
-            Op::Binary(Binary::Mul | Binary::Add | Binary::Sub) => Some(expr.args[1 - position]),
+            Op::Binary(Binary::Mul | Binary::Add | Binary::Sub) => Some(other_operand(expr, position)),
             Op::Select => Some(expr.args[0]),
             _ => None,
         };
-        let reward = weight.filter(|id| !self.differentiable.contains(id)).and_then(|id| self.is_rewarded(id));
+        let reward = weight.filter(|id| !self.differentiable.contains(id)).and_then(|id| self.where_rewarded(id));
         let newly_rewarded = self.product(expr, paths.all, reward);
         let rewarded = self.sum(expr, paths.rewarded, newly_rewarded);
         Paths { all: self.apply(expr, position, paths.all), rewarded: self.apply(expr, position, rewarded) }
@@ -151,10 +157,12 @@ impl<'g> Builder<'g> {
         let (op, args) = match &expr.op {
             Op::Select => return self.in_branch(expr, position, count),
             Op::Binary(Binary::Mul) => {
-                let factor = self.is_nonzero(expr.args[1 - position]);
+                let factor = self.where_nonzero(other_operand(expr, position));
                 return self.product(expr, count, factor);
             }
+            // Counts are never negative, so `abs` only broadcasts the count to the operation's axes.
             Op::Unary(_) | Op::Binary(_) | Op::Clamp => (Op::Unary(Unary::Abs), vec![operand]),
+            // In all other operations, only paths through the first operand are counted.
             _ if position > 0 => return None,
             Op::Reduce { axes, .. } => {
                 (Op::Reduce { op: Reduce::Sum, axes: axes.clone(), biased: false }, vec![operand])
@@ -173,7 +181,7 @@ impl<'g> Builder<'g> {
         let is_then = position == 1;
         let is_taken = match self.assumed(condition) {
             Some(holds) => (holds == is_then).then(|| self.number(select, 1.0)),
-            None if is_then => self.is_nonzero(condition),
+            None if is_then => self.where_nonzero(condition),
             None if self.is_closed(condition) => None,
             None if self.live.contains(&condition) => self.unknown(condition),
             None => Some(self.compare_with_zero(Binary::Eq, condition)),
@@ -182,7 +190,7 @@ impl<'g> Builder<'g> {
     }
 
     /// Positive where a factor or a condition is not 0.
-    fn is_nonzero(&mut self, id: ExprRef) -> Count {
+    fn where_nonzero(&mut self, id: ExprRef) -> Count {
         if let Some(cached) = self.nonzero.get(&id) {
             return *cached;
         }
@@ -191,9 +199,9 @@ impl<'g> Builder<'g> {
         let count = match expr.op {
             _ if self.is_closed(id) || self.assumed(id) == Some(false) => None,
             _ if !self.live.contains(&id) => Some(self.compare_with_zero(Binary::Ne, id)),
-            Op::Stop => self.is_nonzero(expr.args[0]),
+            Op::Stop => self.where_nonzero(expr.args[0]),
             Op::Binary(Binary::Mul | Binary::And) => {
-                let [left, right] = [0, 1].map(|position| self.is_nonzero(expr.args[position]));
+                let [left, right] = [0, 1].map(|position| self.where_nonzero(expr.args[position]));
                 self.product(expr, left, right)
             }
             _ => self.unknown(id),
@@ -202,8 +210,9 @@ impl<'g> Builder<'g> {
         count
     }
 
-    /// Positive where a weight comes from a reward: not in the second branch of `if own then adv else 0.1`.
-    fn is_rewarded(&mut self, id: ExprRef) -> Count {
+    /// An expression that is positive at the elements where the weight `id` comes from a reward. For `if mask then adv
+    /// else 0.1`, these are the elements where `mask` holds.
+    fn where_rewarded(&mut self, id: ExprRef) -> Count {
         if !self.rewards.contains(&id) || self.is_closed(id) {
             return None;
         }
@@ -220,7 +229,7 @@ impl<'g> Builder<'g> {
         let count = match operands {
             Some(positions) => {
                 let [left, right] = positions.map(|position| {
-                    let count = self.is_rewarded(expr.args[position]);
+                    let count = self.where_rewarded(expr.args[position]);
                     self.apply(expr, position, count)
                 });
                 self.sum(expr, left, right)
@@ -231,7 +240,9 @@ impl<'g> Builder<'g> {
         count
     }
 
-    /// The factor for an operand that needs the model. It lets every path pass, unless it may be the mask that a guard asks for.
+    /// The stand-in for a factor or condition that cannot be evaluated without running the model. It is 1, so that all
+    /// paths pass. But an operand that reads the tokens' origin may be the very mask that the warning would recommend,
+    /// and counts as 0 to avoid a false warning, except under [`GivenMasks::False`].
     fn unknown(&mut self, id: ExprRef) -> Count {
         let may_mask = self.reads_origin.contains(&id) && self.masks != GivenMasks::False;
         (!may_mask).then(|| self.number(self.graph.expr(id), 1.0))
@@ -277,4 +288,9 @@ impl<'g> Builder<'g> {
         self.exprs.push(Expr { op, args, ty: Type { elem: Elem::Float, axes: like.ty.axes.clone() }, span: like.span });
         ExprRef(self.exprs.len() as u32 - 1)
     }
+}
+
+/// The operand of a binary operation that is not the one at `position`.
+fn other_operand(expr: &Expr, position: usize) -> ExprRef {
+    expr.args[1 - position]
 }

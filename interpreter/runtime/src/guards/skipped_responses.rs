@@ -1,4 +1,11 @@
 //! R423: a baseline that counts the responses which `where:` skipped.
+//!
+//! `generate` with `where:` leaves a response empty where the condition is false. A baseline such as `mean(r, G)` still
+//! averages over the rewards of these empty responses. [`guards`] finds such reductions in the graph, and the check
+//! then tests on a real batch whether skipped responses change their results.
+//!
+//! A *masked mean* is correct and gets no warning: its numerator is 0 at the skipped responses, and its denominator
+//! counts only the sampled ones. The *parts* of an expression are its subexpressions, also through bound names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,9 +44,11 @@ pub fn guards(graph: &Graph) -> Vec<NodeGuard> {
         for sampler in inputs.iter().copied().chain(graph.kinds()) {
             let Some((rollout, condition)) = sampler.rollout().zip(sampler.start().condition) else { continue };
             let mut reductions = reductions(graph, id, &parts, condition);
-            // The ranks may have only the rewards of a rollout. Then one with the same condition stands in.
+            // The check needs a rollout to see which responses were skipped. If the reduction's rollout is not an input of this
+            // node, an input with the same condition serves instead, since it has skipped the same responses.
             reductions
                 .retain(|reduction| reduction.rollout == rollout || is_input(rollout) && !is_input(reduction.rollout));
+            // Guard each reduction only once per condition.
             reductions.retain(|reduction| guarded.insert((reduction.expr, condition)));
             if !reductions.is_empty() {
                 guards.push((id, Box::new(SkippedResponses { rollout, condition, reductions })));
@@ -94,6 +103,7 @@ impl Guard for SkippedResponses {
         // A reduction over a selection from the group cannot be matched with responses, and has no groups.
         let with_groups = |reduction| (reduction, self.mixed_groups(graph, reduction, frame).unwrap_or_default());
         let mixed = Vec::from_iter(self.reductions.iter().map(with_groups));
+        // Collect the expressions that count only sampled responses. Dividing by one of them makes a masked mean.
         let counts = mixed.iter().filter(|(reduction, groups)| reduction.counts_sampled(groups));
         let mut counts = BTreeSet::from_iter(counts.map(|(reduction, _)| reduction.expr));
         counts.insert(self.condition);
@@ -114,6 +124,7 @@ impl SkippedResponses {
         let expr = graph.expr(reduction.expr);
         let operand = expr::eval(graph, expr.args[0], &frame.env)?;
 
+        // Broadcast to one element per response. For each element, find its response and the result that it goes into.
         let mut axes = operand.axes.clone();
         axes.extend(graph.rollout(self.rollout).axes().into_iter().skip(1).filter(|axis| !operand.axes.contains(axis)));
         let responses = frame.response_indices(graph, self.rollout, &axes)?;
@@ -216,7 +227,10 @@ fn reductions(graph: &Graph, node: NodeId, parts: &BTreeSet<ExprRef>, condition:
             .any(|other| along.is_subset(&origins(&graph.rollout(other).axes())));
         let is_divisor =
             fractions.iter().any(|[numerator, denominator]| denominator.contains(part) && !numerator.contains(part));
-        let Some(rollout) = conditional.first().and_then(|kind| kind.rollout()).filter(|_| !is_filled) else {
+        if is_filled {
+            continue;
+        }
+        let Some(rollout) = conditional.first().and_then(|kind| kind.rollout()) else {
             continue;
         };
 

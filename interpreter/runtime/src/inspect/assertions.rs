@@ -28,7 +28,8 @@ pub fn first_failed(
     for assertion in assertions {
         let Some(mut violation) = false_part(graph, assertion.condition, &mut env)? else { continue };
 
-        // In the step a condition is the value of its own node, whose formula is evaluated again only to explain a failure.
+        // Outside a `train` block, the condition only refers to a value that another node has computed. Evaluate the
+        // formula of that node again, to find which part of it is false.
         if minibatch.is_none()
             && let Some(formula) = graph.definition(assertion.condition)
         {
@@ -48,7 +49,8 @@ pub fn first_failed(
     Ok(None)
 }
 
-/// The first part of a condition that is false, below any `all` and `and`, with its first false element.
+/// Narrows a false condition down to the part that is to blame, by descending through `all` and `and`. For `all(a > 0
+/// and b > 0)` that may be `b > 0`. Returns the part with its first false element; none if the condition holds.
 fn false_part(graph: &Graph, condition: ExprRef, env: &mut Env) -> Result<Option<(ExprRef, Element)>> {
     let mut innermost = None;
     let mut candidates = vec![condition];

@@ -1,4 +1,8 @@
 //! The messages of R401: which operation made a NaN or an infinity, where, and what to do about it.
+//!
+//! A response that a reward left *unscored* has the score NaN, and the compiler adds masks that keep such responses out
+//! of the loss. These masks cannot tell that NaN from one that the program computed, say by `0 / 0`. Such a NaN is
+//! *hidden*: it drops a scored response without any error, so it gets a warning here.
 
 use std::collections::BTreeSet;
 
@@ -130,7 +134,8 @@ impl Blame<'_> {
 
     fn failure(&self, mut fault: Fault, subject: &str, origin: &Origin) -> Failure {
         let graph = self.graph;
-        let place = Place::of(&origin.element, graph, self.frame, self.minibatch.filter(|_| !origin.is_of_whole_batch));
+        let minibatch = if origin.is_of_whole_batch { None } else { self.minibatch };
+        let place = Place::of(&origin.element, graph, self.frame, minibatch);
         let operands = where_operands_are(graph, &origin.operands);
 
         fault.diagnostic.message += &format!(": {subject} is {}{}{operands}", origin.result, place.phrase);

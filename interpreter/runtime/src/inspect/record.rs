@@ -1,4 +1,7 @@
 //! Chooses the rows that a record has room for, and gathers their values on the section's first rank.
+//!
+//! A *record* is the JSON file that shows one batch, for `--inspect` or after a failure. A *push* is the negated
+//! gradient of the loss at an output of the model: where it is positive, the update tries to raise that output.
 
 use std::collections::BTreeMap;
 
@@ -96,18 +99,23 @@ impl RowSelection {
             let costs = row_costs(named, axis)?;
 
             let mut total = 0;
-            let fitting = candidates.iter().take(MAX_ROWS).take_while(|row| {
-                total += costs[**row].whole;
-                total <= budget
-            });
-            let count = fitting.count();
+            let mut count: usize = 0;
+            for row in candidates.iter().take(MAX_ROWS) {
+                total += costs[*row].total;
+                if total > budget {
+                    break;
+                }
+                count += 1;
+            }
             if let (0, Some(first)) = (count, candidates.first()) {
                 let limit = (budget / costs[*first].per_position.max(1)).max(1);
                 selection.token_limit = Some(selection.token_limit.map_or(limit, |earlier| earlier.min(limit)));
             }
 
             candidates.truncate(count.max(1));
-            selection.focus.insert(axis, candidates.iter().filter(|row| **row < candidates[0]).count());
+            // The focus is the row of highest priority, at the index that it has after sorting.
+            let focus = candidates.iter().filter(|row| **row < candidates[0]).count();
+            selection.focus.insert(axis, focus);
             candidates.sort_unstable();
             selection.rows.insert(axis, candidates);
         }
@@ -145,7 +153,7 @@ fn rows_by_priority(named: &NamedValues, axis: AxisId) -> Result<Vec<usize>> {
 /// The numbers that one row adds to a record.
 #[derive(Clone, Default)]
 struct RowCost {
-    whole: usize,
+    total: usize,
     /// The numbers that one token of each of the row's responses adds.
     per_position: usize,
 }
@@ -165,8 +173,10 @@ fn row_costs(named: &NamedValues, axis: AxisId) -> Result<Vec<RowCost>> {
         let infos = &frame.rollouts[&id].infos;
         let positions = frame.env.shapes.positions(declared.rows, axis)?;
         for (response, info) in infos.iter().enumerate() {
-            let cost = &mut costs[positions[response * positions.len() / infos.len()]];
-            cost.whole += info.tokens * per_token + named.entries.len() + responses::context_cost(info);
+            // All rows have equally many responses, which are consecutive.
+            let row = response * positions.len() / infos.len();
+            let cost = &mut costs[positions[row]];
+            cost.total += info.tokens * per_token + named.entries.len() + responses::context_cost(info);
             cost.per_position += per_token;
         }
     }

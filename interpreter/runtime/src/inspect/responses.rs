@@ -38,6 +38,7 @@ pub(super) fn recorded(
 
     let mut responses = vec![];
     for (number, response) in rollout.own() {
+        // Convert the response's flat number to an index along each axis. The first axis is that of the rows.
         let stride = |depth: usize| lengths[depth + 1..].iter().product::<usize>();
         let index = Vec::from_iter((0..lengths.len()).map(|depth| number / stride(depth) % lengths[depth]));
         let text = |ids: &[u32]| blank_known(&tokenizer.decode_all(ids));
@@ -76,7 +77,8 @@ pub(super) fn context_cost(info: &ResponseInfo) -> usize {
     (info.prompt_tokens.min(CONTEXT_CHARS) + info.env_tokens) / 2
 }
 
-/// The text and the id of each token. A secret spans several tokens, so it is looked for in their joined text.
+/// The text and the id of each token, with secrets blanked. A secret spans several tokens, so it is looked for in their
+/// joined text. A blanked token has no id, which would reveal it.
 fn masked_tokens(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<(String, Option<u32>)> {
     let pieces = token_texts(tokenizer, ids);
     let masked = blank_known(&pieces.concat());
@@ -91,7 +93,10 @@ fn masked_tokens(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<(String, Option<u32>
     tokens
 }
 
-/// The text that each token adds. It is decoded after the piece before it, since some decoders strip a leading space.
+/// The text that each token adds to the response.
+///
+/// A character that spans several tokens goes to the last of them, and the others get empty texts. Some decoders strip
+/// a leading space, so each piece is decoded together with the previous piece, whose text is then removed.
 fn token_texts(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<String> {
     let mut pieces = vec![String::new(); ids.len()];
     let mut previous = 0..0;

@@ -1,4 +1,8 @@
 //! Computes what a record shows: the bindings of the step and of an update, the terms of its loss, and their pushes.
+//!
+//! A *record* is the JSON file that shows one batch, for `--inspect` or after a failure. A *push* is the negated
+//! gradient of the loss at an output of the model: where it is positive, the update tries to raise that output. A
+//! *binding* is a name that the program gives to an expression.
 
 use std::collections::BTreeSet;
 
@@ -200,6 +204,8 @@ impl<'g> NamedValues<'g> {
         }
     }
 
+    /// Narrows the frame to the update's minibatch, and adds the bindings of its `train` block, its loss and the loss's
+    /// terms.
     fn add_update(&mut self, update: &'g InspectedUpdate) -> Result<()> {
         self.update = Some(update);
         self.frame = self.frame.select(self.graph, update.rows)?;
@@ -207,7 +213,8 @@ impl<'g> NamedValues<'g> {
         env.values.extend(update.env.values.clone());
         env.distributions.clone_from(&update.env.distributions);
 
-        // An unused binding of the step has no node. It keeps its value from the whole batch, as if it had one.
+        // An unused binding of the step has no node, so an expression that reads it would compute it again on the
+        // minibatch alone. Pinning keeps the value from the whole batch.
         env.pinned =
             self.entries.iter().filter_map(|entry| Some((entry.expr?, env.values[&entry.id].clone()))).collect();
         self.blank_uncomputed_rows(update)?;
@@ -239,7 +246,9 @@ impl<'g> NamedValues<'g> {
         Ok(())
     }
 
-    /// Adds the loss or its next term, and its pushes: `roll.push`, then `roll.push_1` and so on.
+    /// Adds the loss or one of its terms, with its pushes. The first call is for the whole loss, whose push on a
+    /// rollout `roll` is named `roll.push`. Later calls are for the terms, and give `roll.push_1`, `roll.push_2` and so
+    /// on.
     fn add_term(&mut self, update: &InspectedUpdate, text: &str, root: ExprRef) -> Result<()> {
         let graph = self.graph;
         let shapes = &update.env.shapes;
@@ -288,6 +297,7 @@ impl<'g> NamedValues<'g> {
         }
 
         let index = self.entries.len();
+        // Entries get ids after those of the program's own values.
         let id = ValueId((self.graph.values.len() + index) as u32);
         self.frame.env.values.insert(id, value);
         self.entries.push(NamedValue { name: name.into(), kind, elem, id, rollout: None, expr: None });

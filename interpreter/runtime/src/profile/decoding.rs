@@ -37,7 +37,7 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
     }
 
     for batch in DECODE_BATCHES {
-        // The number of prompts is about the number of responses per prompt.
+        // Responses per prompt: the square root of the batch size, so that 16 becomes 4 prompts with 4 responses each.
         let group = 1 << (batch.ilog2() / 2);
         let timed_steps = match shallow.device() {
             Device::Cpu => STEPS,

@@ -93,19 +93,20 @@ fn measure(group: &dyn Group, stopwatch: &Stopwatch) -> Result<Link> {
         })?;
         Ok(total / count as f64)
     };
-    let small = seconds(SMALL, BURST)?;
+    let small_seconds = seconds(SMALL, BURST)?;
 
     let largest = if stopwatch.device == Device::Cpu { LARGEST_ON_CPU } else { LARGEST_ON_GPU };
     let mut elements = LARGE;
-    let mut large = seconds(elements, 1)?;
-    while large - small < SATURATED && elements < largest {
+    let mut large_seconds = seconds(elements, 1)?;
+    while large_seconds - small_seconds < SATURATED && elements < largest {
         elements *= 4;
-        large = seconds(elements, 1)?;
+        large_seconds = seconds(elements, 1)?;
     }
 
     // Other load can make the small message the slower one.
-    let transfer = (large - small).max(large / 2.0);
+    let transfer = (large_seconds - small_seconds).max(large_seconds / 2.0);
     let ranks = group.members().len() as f64;
+    // The bytes that each rank sends in a ring all-reduce.
     let sent = 2.0 * (ranks - 1.0) / ranks * size_of::<f32>() as f64 * elements as f64;
-    Ok(Link { latency: small / 2.0, bandwidth: sent / transfer })
+    Ok(Link { latency: small_seconds / 2.0, bandwidth: sent / transfer })
 }

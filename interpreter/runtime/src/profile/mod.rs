@@ -91,6 +91,7 @@ fn capacity(stopwatch: &Stopwatch) -> Result<Capacity> {
         Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, total)| total),
         _ => None,
     };
+    // The minimum is the negated maximum of the negated sizes. An unknown size counts as 0, and makes the result none.
     let negated = [rlhf_base::memory::total(), gpu].map(|bytes| -(bytes.unwrap_or(0) as f64));
     let [host, gpu] = stopwatch.maximum(negated)?.map(|bytes| (bytes < 0.0).then_some(-bytes as u64));
     Ok(Capacity { host, gpu })

@@ -34,6 +34,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
     let params = &graph.params;
     let names: Vec<&str> = params.iter().map(|param| param.name.as_str()).collect();
     let values: Vec<u64> = params.iter().map(|param| digest(&param.value)).collect();
+    // Only the first difference is reported. The graph contains the params' values, so it is compared after them.
     let settings = [
         ("program", digest(&(&job.graph.name, &names))),
         (PARAMS, digest(&values)),
@@ -98,7 +99,9 @@ pub fn allows_overlap() -> Result<bool> {
 /// The time that chat templates read: that of rank 0, since other machines start later or are in another time zone.
 pub fn template_time(job: &Job, ranks: &dyn Group) -> Result<Option<i64>> {
     let is_first = ranks.group_rank() == job.only_rank.unwrap_or(0);
-    let time = Tensor::from_slice(&[job.template_time.filter(|_| is_first).unwrap_or(0)]);
+    // The other ranks contribute 0, so the maximum is the first rank's time.
+    let local_time = if is_first { job.template_time.unwrap_or(0) } else { 0 };
+    let time = Tensor::from_slice(&[local_time]);
     ranks.all_reduce(&time, Combine::Max)?;
     Ok(job.template_time.map(|_| time.int64_value(&[0])))
 }
@@ -112,7 +115,7 @@ fn comparable_graph(graph: &Graph) -> Graph {
         param.value = Const::Text(String::new());
     }
     graph.data.iter_mut().for_each(|data| data.path.clear());
-    // A reward outside the first text is the task's, and has an absolute path.
+    // File 0 is the program itself. A reward from another file belongs to the task, and has an absolute path.
     for reward in graph.rewards.iter_mut().filter(|reward| reward.options.is_replaced || reward.span.file.0 != 0) {
         if let RewardSource::Python { file, .. } = &mut reward.source {
             file.clear();

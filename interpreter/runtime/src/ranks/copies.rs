@@ -1,4 +1,8 @@
 //! The copies of each model's weights, one per layout, and the weight sync (reallocation) between them.
+//!
+//! Calls may run one model under different layouts, say one for training and one for sampling. Each layout has a *copy*
+//! of the weights, sharded over the ranks of its mesh. An *exact* copy is synced from the f32 master weights of a bf16
+//! model, so that an EMA can follow them.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -81,7 +85,9 @@ impl<'a> WeightCopies<'a> {
             let is_forward = matches!(setup.graph.dag.node(NodeId(node)).kind, NodeKind::Forward(_));
             if is_forward && cp != mesh.layout.cp {
                 mesh.layout.cp = cp;
-                call_groups.extend(ProcessGroups::new(world, &mesh)?.map(|groups| (node, groups)));
+                if let Some(groups) = ProcessGroups::new(world, &mesh)? {
+                    call_groups.insert(node, groups);
+                }
             }
         }
 
@@ -313,7 +319,7 @@ impl<'a> WeightCopies<'a> {
         for groups in of_copies.chain(self.call_groups.values()) {
             groups.warm_up(self.setup.device, hidden)?;
         }
-        // Sizing would count the cached messages as taken.
+        // Release the buffers of those messages, or the later measurement of free GPU memory would count them as used.
         cuda::gpu(gpu)?.empty_cache();
 
         for instruction in self.setup.program.instructions() {
@@ -335,7 +341,7 @@ impl<'a> WeightCopies<'a> {
 /// The `lora:` of a model that is trained through adapters. Only these move between its copies.
 fn trained_lora<'a>(setup: &Setup<'a>, model: ModelId) -> Option<&'a Lora> {
     let lora = setup.graph.model(model).lora.as_ref();
-    lora.filter(|_| setup.graph.changes(model))
+    if setup.graph.changes(model) { lora } else { None }
 }
 
 /// The kind of a model's weights at their highest precision.
@@ -372,7 +378,7 @@ impl LocalCopy {
     /// The master weights if these are asked for and exist, else the trained parameters: the weights, or the adapters.
     fn tensor(&self, buffer: Buffer) -> Tensor {
         let master = self.optimizer.as_ref().and_then(AdamW::master);
-        let master = master.filter(|_| buffer == Buffer::Master);
+        let master = if buffer == Buffer::Master { master } else { None };
         master.unwrap_or(self.model.trained()).shallow_clone()
     }
 }

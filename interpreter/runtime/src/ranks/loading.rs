@@ -1,4 +1,9 @@
 //! Loads this rank's shard of every copy of every model.
+//!
+//! A *copy* is a model's weights under one parallel layout. Its weights come from the resume state, from an already
+//! loaded copy, or from the checkpoint. A *donor* is a loaded copy whose weights are resharded into another. The
+//! *origin* of a frozen model is the model that it is a snapshot of, and a model's *base* is its weights without LoRA
+//! adapters.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -83,11 +88,13 @@ impl WeightCopies<'_> {
             let is_exported = restore.is_some_and(|restore| restore.exported_models.contains(&declared.name));
             let is_filled = self.is_restored(copy.model) && !is_exported;
 
-            let blank = part.as_ref().filter(|_| donor.is_some() || is_filled);
-            let blank = blank
-                .map(|part| Model::blank(&shape, self.dtype(id), part))
-                .transpose()
-                .map_err(|fault| fault.at(declared.span))?;
+            // Weights from a donor or from the resume state are written into a blank model.
+            let blank = match &part {
+                Some(part) if donor.is_some() || is_filled => {
+                    Some(Model::blank(&shape, self.dtype(id), part).map_err(|fault| fault.at(declared.span))?)
+                }
+                _ => None,
+            };
             if let Some(donor) = donor {
                 self.copy_base((donor, id), blank.as_ref(), messages)?;
             }
@@ -100,7 +107,8 @@ impl WeightCopies<'_> {
             let mut model = match blank {
                 Some(blank) if is_filled => blank,
                 _ if is_exported => self.load_exported(id, &part).map_err(|fault| fault.at(declared.span))?,
-                // It may be made from another copy, whose `cp` differs.
+                // The model may come from a copy with another context-parallel size, so its process groups are
+                // replaced.
                 base => self.load(id, &part, base)?.with_groups(&part.groups),
             };
             if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
@@ -114,7 +122,7 @@ impl WeightCopies<'_> {
             };
             let is_trained = is_used_by(&|kind| matches!(kind, NodeKind::Train(_)));
             let is_ema = is_used_by(&|kind| matches!(kind, NodeKind::EmaUpdate { .. }));
-            let optim = declared.optim.as_ref().filter(|_| is_trained);
+            let optim = if is_trained { declared.optim.as_ref() } else { None };
             let mut local = LocalCopy {
                 optimizer: optim.map(|optim| {
                     let betas = (optim.beta1, optim.beta2);
@@ -124,7 +132,7 @@ impl WeightCopies<'_> {
                 interim: None,
                 model,
             };
-            if let Some(restore) = restore.filter(|_| is_filled) {
+            if is_filled && let Some(restore) = restore {
                 (restore.fill)(id, &part, &mut local)?;
             }
 
@@ -138,8 +146,10 @@ impl WeightCopies<'_> {
         // Adapters come last: frozen models must be made from the initial adapters, not the restored ones.
         for id in ids {
             let is_done = self.is_restored(self.setup.program.copy(id).model);
-            let part = self.part(id).filter(|_| !is_done).cloned();
-            if let Some((restore, part)) = restore.zip(part) {
+            if !is_done
+                && let Some(restore) = restore
+                && let Some(part) = self.part(id).cloned()
+            {
                 let mut local = self.take(id)?;
                 (restore.fill)(id, &part, &mut local)?;
                 self.put(id, local);
@@ -194,7 +204,7 @@ impl WeightCopies<'_> {
         };
         // No donor is needed if `load` can copy or share weights that are already on this rank.
         let has_local_source = (copy.model != root || declared.lora.is_some()) && donors.clone().any(is_sharded_alike);
-        donors.next().copied().filter(|_| !has_local_source)
+        if has_local_source { None } else { donors.next().copied() }
     }
 
     /// Makes a copy from its `base`, if that has come from another copy, else from the copies on this rank or from the checkpoint.
@@ -205,8 +215,10 @@ impl WeightCopies<'_> {
         let declared = graph.model(copy.model);
         let base_of = |id, dtype| base.map_or_else(|| read_model(self.setup, id, dtype, part), Ok);
 
+        // A model that is not frozen is its base, with adapters if it has `lora:`.
         let ModelKind::Frozen(origin) = declared.kind else {
-            let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
+            let trained_lora = if graph.changes(copy.model) { declared.lora.as_ref() } else { None };
+            let Some(lora) = trained_lora else {
                 return self.with_initial_adapters(copy.model, base_of(copy.model, dtype)?);
             };
             let mut model = match self.sharded_like(copy.model, &copy.mesh) {
@@ -222,12 +234,14 @@ impl WeightCopies<'_> {
             return Ok(model);
         };
 
+        // From here on the model is frozen, and starts from its origin's initial weights.
         let on_device = |mut model: Model| -> Result<Model> {
             // The origin may be on the host.
             model.place(part.device, true);
             Ok(model)
         };
-        match self.sharded_like(origin, &copy.mesh).filter(|_| !self.is_restored(origin)) {
+        let local_origin = if self.is_restored(origin) { None } else { self.sharded_like(origin, &copy.mesh) };
+        match local_origin {
             Some(source) if graph.changes(copy.model) || source.dtype() != dtype => {
                 on_device(source.snapshot_in(dtype))
             }

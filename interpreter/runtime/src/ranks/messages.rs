@@ -52,6 +52,8 @@ const TIMELINE: i64 = i64::MIN + 5;
 const CLOCK: i64 = i64::MIN + 6;
 
 impl Topic {
+    /// Encodes the topic for a header. Nodes count up from 0, copies count down from -1, and the other topics have
+    /// constants near `i64::MIN`.
     fn number(self) -> i64 {
         match self {
             Topic::Results(node) => i64::from(node.0),
@@ -127,6 +129,7 @@ impl Messages {
             let kind = KINDS.iter().position(|supported| *supported == tensor.kind());
             let kind = kind.ok_or_else(|| Fault::internal("a message has a tensor of an unsupported dtype"))?;
             let on_gpu = tensor.device() != Device::Cpu;
+            // The lowest bit says whether the tensor is on a GPU. The other bits are its index in `KINDS`.
             header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
             header[3 + 2 * i] = tensor.numel() as i64;
         }
@@ -162,6 +165,8 @@ impl Messages {
             return Err(Fault::new(message).help("try another rank, or run all of them"));
         }
 
+        // Read headers from each sender until one has the wanted topic. Its tensors are only allocated here, and put on
+        // `pending`, so that those of all senders are received together at the end.
         for &from in from {
             parcels.push(loop {
                 let early = self.early.get_mut(&(from, topic));
@@ -203,12 +208,14 @@ impl Messages {
         let header = Vec::<i64>::try_from(&header)?;
 
         let tensor = |part: &[i64]| {
-            let kind = KINDS.get(part[0] as usize / 2).copied();
-            let device = match part[0] % 2 {
+            let kind_and_device = part[0];
+            let length = part[1];
+            let kind = KINDS.get(kind_and_device as usize / 2).copied();
+            let device = match kind_and_device % 2 {
                 0 => Device::Cpu,
                 _ => self.device,
             };
-            Tensor::empty([part[1]], (kind.unwrap_or(Kind::Double), device))
+            Tensor::empty([length], (kind.unwrap_or(Kind::Double), device))
         };
         let parts = header[2..].chunks(2).take(header[1] as usize);
         Ok((Topic::from_number(header[0]), parts.map(tensor).collect()))

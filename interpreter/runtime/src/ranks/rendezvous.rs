@@ -90,8 +90,8 @@ pub fn meet(
     kind: job::DeviceType,
     (patience, waits): (Duration, Waits),
 ) -> Result<Meeting> {
-    // Every group connects all its members with each other: the usual 1,024 files are used up by some 300 ranks, or by the
-    // requests to four inference servers.
+    // Raise the limit on open files. Every group connects all its members with each other, so some 300 ranks use up the
+    // usual 1,024 files, as do the requests to four inference servers.
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit stays, a run that needs more reports that.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -140,7 +140,7 @@ pub fn meet(
     }
 
     let visible = cuda::uuids()?;
-    // Ranks that see the same GPUs take them in turn.
+    // A rank's view identifies its machine and its visible GPUs. The n-th rank with a given view takes the n-th GPU.
     let views = gloo.gather("view", &digest(&format!("{machine} {visible:?}")))?;
     let local_index = views[..rank].iter().filter(|view| **view == views[rank]).count();
     let ordinal = device::ordinal(local_index, visible.len())?;
@@ -173,8 +173,9 @@ pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Resu
     })
 }
 
-/// Warns if rank 0's machine does not answer. If the launcher can find other machines, fails after the heartbeat timeout. A rank 0
-/// that is merely late is waited for, since its machine refuses the connection.
+/// Warns if rank 0's machine does not answer at all. If the launcher can replace lost machines, this also fails after
+/// the heartbeat timeout. A machine on which rank 0 has not started yet refuses the connection, which counts as an
+/// answer.
 fn check_reachable(rank: usize, meet: &str, patience: Duration) -> Result<()> {
     const HELP: &str =
         "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT";

@@ -84,8 +84,10 @@ pub(super) fn refuse_difference(
     Err(Fault::new(message).help(help))
 }
 
-/// Names an input of one machine that another does not have. Paths may differ, so an input whose label the other lacks
-/// is matched by its content.
+/// Names one of `inputs` that the other machine, which has `others`, lacks or has in another version.
+///
+/// Inputs with the same label are compared first, since that can name the file that differs. Labels may contain paths,
+/// which vary between machines, so any other input is missing only if none of `others` has its content.
 fn differing_input(inputs: &[InputDigests], others: &[InputDigests]) -> Option<String> {
     let content = |input: &InputDigests| input.files.last().map(|file| file.digest.clone());
     let changed = inputs.iter().find_map(|input| {

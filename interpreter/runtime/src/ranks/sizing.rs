@@ -43,15 +43,16 @@ pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes
     Ok(sizes)
 }
 
-/// The shortfall of this rank's GPU and its sizes, if the driver reports less free memory than was planned, or a
-/// fallback needs more.
+/// If this rank's GPU has too little free memory for the planned sizes, returns the missing bytes and the smaller sizes
+/// to use instead.
 fn reduced(job: &Job, device: Device, rank: usize) -> Option<(u64, &MemorySizes)> {
     let Device::Cuda(ordinal) = device else {
         return None;
     };
     let (used, total) = device::memory(ordinal)?;
     let sizes = job.reduced_sizes.as_ref()?;
-    let unfused = sizes.unfused.as_deref().filter(|_| !FastPath::ChunkedDelta.is_enabled());
+    // Without the fused DeltaNet kernel a pass needs more memory, and the job has separate sizes for that case.
+    let unfused = if FastPath::ChunkedDelta.is_enabled() { None } else { sizes.unfused.as_deref() };
     unfused.unwrap_or(sizes).for_free(rank, total - used)
 }
 

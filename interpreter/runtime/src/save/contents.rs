@@ -1,4 +1,7 @@
 //! The directories of a save: their files, the ranks that hold each file's tensors, and the rank that writes it.
+//!
+//! A *part* is a rectangle of a tensor that one rank owns. The *holders* of a file send their parts to the file's
+//! *writer*. Each rank then sends rank 0 a *receipt*, from which rank 0 completes the directory.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -98,8 +101,11 @@ impl Directory {
             DirectoryKind::State(_) => {
                 let writer = |rank: usize| if can_write[rank] { rank } else { 0 };
                 let stride = self.response_stride();
-                let end =
-                    |rank: usize| self.holders.end.min(rank + if rank.is_multiple_of(stride) { stride } else { 1 });
+                // Each rank has one file. That of every `stride`-th rank also takes the responses of the ranks after it.
+                let end = |rank: usize| {
+                    let holder_count = if rank.is_multiple_of(stride) { stride } else { 1 };
+                    self.holders.end.min(rank + holder_count)
+                };
                 holders.map(|rank| FileRanks { writer: writer(rank), holders: rank..end(rank) }).collect()
             }
             DirectoryKind::Model(export) => {
@@ -228,7 +234,9 @@ impl Directory {
                 let mut state_json = state.state_json.clone();
                 let mut shards = vec![];
                 for (rank, receipt) in receipts.into_iter().enumerate() {
-                    state_json.shards.extend(receipt.has_parts.then_some(rank));
+                    if receipt.has_parts {
+                        state_json.shards.push(rank);
+                    }
                     state_json.updates.merge(receipt.updates);
                     shards.extend(receipt.shards);
                 }

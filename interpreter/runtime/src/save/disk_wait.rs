@@ -35,9 +35,12 @@ impl<'a> DiskWait<'a> {
         let patience = Duration::from_secs_f64(self.setup.job.patience);
         let waited = self.first_failure.map_or(Duration::ZERO, |time| time.elapsed());
         let failure = failures.iter().find(|failure| is_transient(failure));
-        let Some(failure) = failure.filter(|_| waited < patience && !self.is_cancelled()) else {
+        let Some(failure) = failure else {
             return false;
         };
+        if waited >= patience || self.is_cancelled() {
+            return false;
+        }
 
         if self.first_failure.is_none() {
             self.setup.warn(Fault::new(&failure.diagnostic.message).help(format!(

@@ -43,7 +43,7 @@ pub struct SourceCheckpoint {
 /// The files of one model's directory.
 pub struct Export {
     pub files: WeightFiles,
-    whole: Config,
+    model_config: Config,
     pub dtype: Dtype,
     source: SourceCheckpoint,
     /// Whether the other parts of a composite model, such as its vision tower, are saved with the decoder.
@@ -81,34 +81,37 @@ pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
 }
 
 impl Export {
-    /// Plans the files of a model with the configuration `whole`, whose weights so many ranks write.
-    pub fn new(whole: &Config, dtype: Dtype, source: SourceCheckpoint, writers: usize) -> Result<Export> {
+    /// Plans the files of a model. `model_config` describes the unsharded model, and `writers` is the number of ranks
+    /// that write its weights.
+    pub fn new(model_config: &Config, dtype: Dtype, source: SourceCheckpoint, writers: usize) -> Result<Export> {
         let has_weights = [files::WEIGHTS, files::INDEX].iter().any(|file| source.dir.join(file).is_file());
-        // transformers has no class for most composite models with a scalar head, and a random model has no other parts.
-        let has_other_parts = whole.composite.is_some_and(|class| class.saved == Saved::Whole)
-            && (whole.head == HeadKind::Language || source.has_images)
+        // A composite model is a decoder with other parts, such as a vision tower. These are copied from the source, so
+        // it must have weights. With a scalar head they are kept only if the model has read images, since transformers
+        // has no class for most such models.
+        let has_other_parts = model_config.composite.is_some_and(|class| class.saved == Saved::Whole)
+            && (model_config.head == HeadKind::Language || source.has_images)
             && has_weights;
         let files = if has_other_parts {
-            Checkpoint::open(&source.dir, None)?.weight_files(whole, dtype, writers)?
+            Checkpoint::open(&source.dir, None)?.weight_files(model_config, dtype, writers)?
         } else {
-            WeightFiles::new(whole, dtype, writers)
+            WeightFiles::new(model_config, dtype, writers)
         };
-        Ok(Export { files, whole: whole.clone(), dtype, source, has_other_parts })
+        Ok(Export { files, model_config: model_config.clone(), dtype, source, has_other_parts })
     }
 
     /// Writes everything but the weights: their index, the tokenizer and `config.json`.
     pub fn write_description(&self, dir: &Path) -> Result<()> {
         self.files.write_index(dir)?;
         let mut config = self.config()?;
-        let padding = self.source.write_text(dir, self.whole.head, &config)?;
-        describe(&mut config, (&self.whole, self.dtype), padding.as_ref());
+        let padding = self.source.write_text_files(dir, self.model_config.head, &config)?;
+        describe(&mut config, (&self.model_config, self.dtype), padding.as_ref());
         config.extend(self.source.score_position.map(ScorePosition::entry));
         write_json(&dir.join(files::CONFIG), &config)
     }
 
     /// Writes the files that concern text, which an adapter's directory has too.
     pub fn write_tokenizer(&self, dir: &Path) -> Result<()> {
-        self.source.write_text(dir, self.whole.head, &self.config()?)?;
+        self.source.write_text_files(dir, self.model_config.head, &self.config()?)?;
 
         // An adapter has no `config.json`, and PEFT warns of unknown keys in its own.
         let Some(position) = self.source.score_position else { return Ok(()) };
@@ -121,7 +124,7 @@ impl Export {
     /// The source's `config.json`, or the decoder's part of it where that is saved alone.
     fn config(&self) -> Result<Entries> {
         let config = json_object(&self.source.dir.join(files::CONFIG))?;
-        let class = self.whole.composite.filter(|_| !self.has_other_parts);
+        let class = if self.has_other_parts { None } else { self.model_config.composite };
         Ok(match class {
             Some(class) => class.decoder(&config.into())?,
             None => config,
@@ -169,10 +172,10 @@ impl SourceCheckpoint {
     fn limit_processor(&self, dir: &Path) -> Result<()> {
         let Some(layout) = self.image_limit else { return Ok(()) };
         for (path, pointer) in Processor::files(dir) {
-            let mut whole = serde_json::Value::from(json_object(&path)?);
-            if let Some(settings) = whole.pointer_mut(pointer).and_then(|settings| settings.as_object_mut()) {
+            let mut json = serde_json::Value::from(json_object(&path)?);
+            if let Some(settings) = json.pointer_mut(pointer).and_then(|settings| settings.as_object_mut()) {
                 layout.write_limit(settings);
-                write_json(&path, &whole)?;
+                write_json(&path, &json)?;
             }
         }
         Ok(())
@@ -182,7 +185,7 @@ impl SourceCheckpoint {
     /// licence, the files of other tools.
     ///
     /// Returns the padding token of a model that scores the last token of a text.
-    fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
+    fn write_text_files(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
         self.copy_tokenizer(dir)?;
         self.limit_processor(dir)?;
 

@@ -21,7 +21,8 @@ pub fn describe(entries: &mut Entries, (config, dtype): (&Config, Dtype), paddin
     let update = |entries: &mut Entries| {
         set_both(entries, ["dtype", "torch_dtype"], dtype.into());
         add_compatible_keys(entries);
-        // The weights may have a head of their own whatever the source said, and `text_config` may disagree with the rest.
+        // State whether the embeddings are tied if the source's config is wrong about its weights. A composite model
+        // always gets the key, since its `text_config` may disagree with the top level.
         if was_tied != config.tied || config.composite.is_some() {
             entries.insert("tie_word_embeddings".into(), config.tied.into());
         }
@@ -43,9 +44,11 @@ pub fn describe(entries: &mut Entries, (config, dtype): (&Config, Dtype), paddin
     if config.head == HeadKind::Language {
         return;
     }
-    let class = match config.composite.filter(|_| entries.contains_key("vision_config")) {
-        Some(class) => class.architecture.replace("ConditionalGeneration", "SequenceClassification"),
-        None => classification(config.family),
+    let class = match config.composite {
+        Some(class) if entries.contains_key("vision_config") => {
+            class.architecture.replace("ConditionalGeneration", "SequenceClassification")
+        }
+        _ => classification(config.family),
     };
     entries.insert("architectures".into(), json!([class]));
     // transformers counts the labels here; without them it would make a head of two.
@@ -75,10 +78,14 @@ fn set_both(entries: &mut Entries, keys: [&str; 2], value: Value) {
     }
 }
 
-/// RoPE settings: transformers 5 writes `rope_parameters`, which 4 does not know. If there is `rope_scaling` too, both read that.
+/// Copies the `rope_parameters` of transformers 5 into the keys that version 4 reads, such as `rope_theta` and
+/// `rope_scaling`. Does nothing if `rope_scaling` is present already, since both versions then read that.
 fn add_legacy_rope_keys(entries: &mut Entries) {
     let is_scaled = entries.get("rope_scaling").is_some_and(Value::is_object);
-    let Some(Value::Object(parameters)) = entries.get("rope_parameters").filter(|_| !is_scaled) else {
+    if is_scaled {
+        return;
+    }
+    let Some(Value::Object(parameters)) = entries.get("rope_parameters") else {
         return;
     };
     let mut scaling = parameters.clone();

@@ -33,6 +33,7 @@ impl Saver<'_> {
             verdict.is_stopped &= !verdict.is_complete;
             verdict.is_scored = self.score_at(iteration).is_some();
 
+            // Models that were just evaluated may be the best so far, so all of them are saved.
             if verdict.is_scored && verdict.is_resumable && iteration > 0 {
                 let changed = self.setup.changed_models();
                 verdict.models = changed.iter().map(|(model, _)| model.0).collect();
@@ -69,7 +70,12 @@ impl Saver<'_> {
         } else if verdict.saves_state {
             // A scheduler may kill the job before all is written, so the state goes first, unless the models may be the
             // best so far.
-            unsaved.insert(usize::from(verdict.is_scored), SavePart::State(StateKind::Resume));
+            let state = SavePart::State(StateKind::Resume);
+            if verdict.is_scored {
+                unsaved.push(state);
+            } else {
+                unsaved.insert(0, state);
+            }
         }
 
         let mut wait = DiskWait::new(self.setup, stop);
@@ -97,7 +103,9 @@ impl Saver<'_> {
             }
 
             failures.extend(prepared.and(logs).err());
-            if !self.writers.roll_call((), |_| wait.pause(&failures))? {
+            // Rank 0 decides whether to retry, and pauses before it tells the others.
+            let tries_again = self.writers.roll_call((), |_| wait.pause(&failures))?;
+            if !tries_again {
                 break failures;
             }
             prepared = self.write_merged_bases(training.copies, &models);
@@ -118,7 +126,8 @@ impl Saver<'_> {
         let can_save = |(model, copy): &(ModelId, CopyId)| {
             let layout = self.setup.program.copy(*copy).mesh.layout;
             let is_changed = status.changes.get(&model.0).is_some_and(|n| *n > Some(0));
-            layout.tp * layout.pp * layout.expert_replicas() == 1 && layout.zero == 0 && is_changed
+            let is_unsharded = layout.tp * layout.pp * layout.expert_replicas() == 1 && layout.zero == 0;
+            is_unsharded && is_changed
         };
         let mut models = self.setup.changed_models();
         models.retain(can_save);

@@ -82,7 +82,8 @@ impl LiveExport<'_> {
             parts.entry(part.tensor).or_default().push(part);
         }
 
-        // Every element has one owner, so the sum is exact.
+        // Each rank writes its parts into zeros, and the all-reduce joins them. Every element has one owner, so the sum
+        // is exact.
         let gather = |parameter: &Parameter| {
             let whole = Tensor::f_zeros(
                 Rectangle::whole(&parameter.extent.whole).shape(),

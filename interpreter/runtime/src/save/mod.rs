@@ -2,6 +2,8 @@
 //!
 //! A save is sharded: each rank writes the parameters that it owns. A save in mid-run is asynchronous: it copies them to the host
 //! and writes them in a thread, beside the next iterations. At most one save is under way.
+//!
+//! A *start* is one launch of a run: each resumption is a new start.
 
 mod changed_inputs;
 mod contents;
@@ -93,7 +95,7 @@ pub struct Saver<'a> {
 struct PendingSave {
     iteration: usize,
     /// Whether the iteration's evaluations have run, if the resume state is saved too.
-    state: Option<bool>,
+    state_evaluated: Option<bool>,
     blocked: Duration,
     /// Returns whether all was saved, and the time that this took.
     thread: JoinHandle<(bool, Duration)>,
@@ -172,8 +174,8 @@ impl<'a> Saver<'a> {
         self.evaluated >= Some(iteration) || !self.setup.evaluates_after(iteration)
     }
 
-    /// Whether it is time to save the models, and the resume state. Clocks differ, so only rank 0 ever says so. A rank with
-    /// fake peers saves after every iteration.
+    /// Whether this rank asks to save `[the models, the resume state]`. The ranks' clocks differ, so only rank 0 ever
+    /// asks. A rank with fake peers asks after every iteration.
     pub fn requests(&mut self) -> [bool; 2] {
         if self.setup.job.only_rank.is_some() {
             return [true; 2];
@@ -205,14 +207,14 @@ impl<'a> Saver<'a> {
         if let Some(save) = self.pending.take() {
             // The thread reports its failures itself.
             let written = save.thread.join().unwrap_or_default();
-            self.record_end(save.iteration, save.state, save.blocked, written);
+            self.record_end(save.iteration, save.state_evaluated, save.blocked, written);
         }
     }
 
     fn record_end(
         &mut self,
         iteration: usize,
-        state: Option<bool>,
+        state_evaluated: Option<bool>,
         blocked: Duration,
         (is_saved, writing): (bool, Duration),
     ) {
@@ -220,7 +222,7 @@ impl<'a> Saver<'a> {
         let now = Instant::now();
         self.model_timer.record_end(cost, now);
         self.saved_models = is_saved.then_some(iteration);
-        if let Some(evaluated) = state {
+        if let Some(evaluated) = state_evaluated {
             self.state_timer.record_end(cost, now);
             self.saved_state = is_saved.then_some((iteration, evaluated));
         }
@@ -257,9 +259,10 @@ impl<'a> Saver<'a> {
         let _range = nvtx::range("save");
         self.join();
 
-        let state = self.state_timer.due().then(|| self.is_evaluated(iteration));
+        let saves_state = self.state_timer.due();
+        let state_evaluated = saves_state.then(|| self.is_evaluated(iteration));
         self.model_timer.record_start();
-        if state.is_some() {
+        if saves_state {
             self.state_timer.record_start();
         }
 
@@ -267,9 +270,9 @@ impl<'a> Saver<'a> {
         if let Err(fault) = self.prepare_models(training.copies, iteration, &changed) {
             self.setup.warn(fault);
         }
-        let logs = state.map_or(Ok(()), |_| self.sync_logs());
+        let logs = if saves_state { self.sync_logs() } else { Ok(()) };
         let mut snapshot = self.snapshot(iteration, training.copies, &changed, Replicas::All)?;
-        if state.is_some() {
+        if saves_state {
             self.save_resume_state(&mut snapshot, training, StateKind::Resume, logs)?;
         }
 
@@ -280,13 +283,13 @@ impl<'a> Saver<'a> {
             let fetch = |index: usize| snapshot.fetchers[index]();
             let written = write_in_mid_run(&writers, rank, &snapshot.save, &fetch);
             drop(snapshot);
-            self.record_end(iteration, state, start.elapsed(), written);
+            self.record_end(iteration, state_evaluated, start.elapsed(), written);
             return Ok(());
         }
 
         let (save, copies) = snapshot.copied();
         let thread = thread::spawn(move || write_in_mid_run(&writers, rank, &save, &|i| copies[i].shallow_clone()));
-        self.pending = Some(PendingSave { iteration, state, blocked: start.elapsed(), thread });
+        self.pending = Some(PendingSave { iteration, state_evaluated, blocked: start.elapsed(), thread });
         Ok(())
     }
 

@@ -1,4 +1,7 @@
 //! Pools in a resume state. Rank 0 writes the cells, and each rank of its section the responses that it holds.
+//!
+//! A *pool* is a dataset that the program fills while it runs. Each rank stores it as four i64 vectors: the rows as
+//! JSON, the responses' metadata as JSON, their tokens with log-probabilities, and their MoE routing.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -64,7 +67,9 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
     let mut responses = vec![];
     let mut words = vec![];
     let mut routing = vec![];
-    for (&number, row) in pool.0.iter().filter(|_| setup.program.section(setup.rank).start == 0) {
+    let is_in_first_section = setup.program.section(setup.rank).start == 0;
+    let stored_rows = if is_in_first_section { Vec::from_iter(pool.0.iter()) } else { vec![] };
+    for (&number, row) in stored_rows {
         let cells = row.cells.iter().map(|(column, cells)| (*column, cells.iter().cloned().map(Cell::from).collect()));
         if setup.rank == 0 {
             rows.push(StoredRow { number, iteration: row.iteration, source: row.source, cells: cells.collect() });

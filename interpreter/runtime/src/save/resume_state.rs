@@ -2,6 +2,10 @@
 //!
 //! A resume state describes the end of an iteration, is written atomically, and does not depend on the parallel layout.
 //! `state.json` is a [`ResumeState`]; the tensors are described in [`crate::model::io::stored_state`].
+//!
+//! A call with `stale` samples with *late* weights, an older version than the one being trained. For such a call, the
+//! state has either the rollout that it has already sampled for the next iteration, or the late weights with which to
+//! sample it.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
@@ -204,8 +208,9 @@ impl Saver<'_> {
         })
     }
 
-    /// One late copy of each model that has a call with `stale` whose rollout is not `stored`. Late weights are synced only after
-    /// their last call, so that copy is still the old one.
+    /// The late weights that a state must store, as one copy per model. They are needed for each call with `stale` that
+    /// is not in `stored`, the nodes whose next rollouts are saved instead. A late copy is synced only after its last
+    /// call, so it still has the old weights.
     pub(super) fn late_copies(&self, stored: &[u32]) -> BTreeMap<ModelId, CopyId> {
         let program = &self.setup.program;
         let calls = program.copy_of.keys().filter(|node| !stored.contains(node));

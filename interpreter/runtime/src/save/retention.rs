@@ -81,8 +81,10 @@ impl Retention {
     }
 
     /// Removes all but the latest `--keep` checkpoints up to `iteration`. Later ones stay until a resumed run reaches
-    /// them. A checkpoint that contains logs was kept because it was ahead of the resume state; it expires when all its
-    /// models are `saved` again.
+    /// them.
+    ///
+    /// Without `--keep`, only one kind is removed: a checkpoint that was set aside on resuming because it was ahead of
+    /// the resume state. It is recognized by its metrics file, and expires once all its models are among `saved`.
     fn prune(&self, iteration: usize, saved: &[PathBuf]) -> Result<()> {
         let is_superseded = |kept: PathBuf| {
             let mut models = fs::read_dir(&kept).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());

@@ -27,8 +27,8 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
         if matches!(node.kind, NodeKind::Generate { .. })
             && let Some(samples) = CallSamples::of(setup, frame, node)?
         {
-            for (r, _) in samples.rollout.own().take_while(|(r, _)| *r < LOGGED_SAMPLES) {
-                lines.push(((call, r), samples.line(r, &mut thumbnails)?));
+            for (index, _) in samples.rollout.own().take_while(|(index, _)| *index < LOGGED_SAMPLES) {
+                lines.push(((call, index), samples.line(index, &mut thumbnails)?));
             }
         }
     }
@@ -69,19 +69,19 @@ impl<'a> CallSamples<'a> {
     }
 
     /// The dataset's row of a response.
-    pub fn row(&self, r: usize) -> usize {
+    pub fn row(&self, index: usize) -> usize {
         let group = self.rollout.infos.len() / self.rows.len().max(1);
-        self.rows[r / group]
+        self.rows[index / group]
     }
 
     /// The line of a response that this rank holds.
-    pub fn line(&self, r: usize, thumbnails: &mut Thumbnails) -> Result<String> {
+    pub fn line(&self, index: usize, thumbnails: &mut Thumbnails) -> Result<String> {
         let CallSamples { setup, frame, rollout, .. } = *self;
         let graph = setup.graph;
         let batch = frame.env.shapes.length(graph.rollout(rollout.id).rows)?;
         let per_row = rollout.infos.len() / batch.max(1);
 
-        let response = rollout.held(r)?;
+        let response = rollout.held(index)?;
         let episode = response.episode.as_ref();
         let tokenizer = setup.tokenizer_of(rollout.id);
         let text = response.text(tokenizer);
@@ -91,25 +91,25 @@ impl<'a> CallSamples<'a> {
         let line = json_line(&Sample {
             iteration: frame.iteration,
             call: self.name,
-            row: self.row(r),
-            sample: r % per_row.max(1),
+            row: self.row(index),
+            sample: index % per_row.max(1),
             prompt: match episode {
-                Some(_) => serde_json::json!(rollout.chat(r)),
-                None => prompt_json(graph, self.prompt, &rollout.chats[r]),
+                Some(_) => serde_json::json!(rollout.chat(index)),
+                None => prompt_json(graph, self.prompt, &rollout.chats[index]),
             },
             response: &text,
             parts: split
                 .as_ref()
                 .filter(|split| !split.thought.is_empty())
                 .map(|split| ResponseParts { thought: &split.thought, answer: &split.answer }),
-            finished: rollout.infos[r].finished,
-            reward: self.rewards.get(r).copied().filter(|x| x.is_finite()),
+            finished: rollout.infos[index].finished,
+            reward: self.rewards.get(index).copied().filter(|x| x.is_finite()),
             turns: episode.map(|episode| EpisodeRecord {
                 messages: &episode.messages,
                 turn_rewards: &episode.rewards,
                 end: episode.end,
             }),
-            extra: frame.reward_extras(rollout.id, r),
+            extra: frame.reward_extras(rollout.id, index),
             thumbnails: thumbnails.of(response)?,
         })?;
         Ok(reference::shown(&line).into_owned())

@@ -1,4 +1,6 @@
 //! This rank's part of a save: the directories, and closures that fetch their tensors from the models.
+//!
+//! *Late* weights are the older version of a model with which a call with `stale` samples.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -236,7 +238,9 @@ impl Saver<'_> {
     }
 }
 
-/// The name of the checkpoint under a model's adapters, and whether training quantizes it.
+/// The base model that a saved adapter refers to, as a hub id or an absolute path, and the format in which training
+/// holds that base. A continued adapter keeps its original base. If an earlier adapter was merged, the base is
+/// `<run>/<model>-base`.
 pub(super) fn adapters_base(job: &Job, id: ModelId) -> Result<(String, Base)> {
     let declared = job.graph.model(id);
     let absolute = |dir: &Path| -> Result<String> { Ok(std::path::absolute(dir)?.display().to_string()) };

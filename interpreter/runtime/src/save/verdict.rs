@@ -1,4 +1,7 @@
 //! The roll call before a save. At the end of a run the ranks compare where they are, and decide what is consistent to save.
+//!
+//! In a *roll call* every rank sends an answer to rank 0, which sends one decision back to all. *Late* weights are the
+//! older version of a model with which a call with `stale` samples.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,6 +114,7 @@ impl Verdict {
 
         let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration) && changes.values().all(Option::is_some);
         let is_updated = changes.values().any(|count| *count != Some(0));
+        // Every consistent model is saved, unless the run ends early and has not changed any model.
         let is_saved = |(_, count): &(&u32, &Option<usize>)| count.is_some() && (is_updated || !is_early);
         Verdict {
             iteration,

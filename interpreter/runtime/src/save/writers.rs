@@ -67,7 +67,7 @@ impl Writers {
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
             retention: Arc::new(Mutex::new(Retention::new(job))),
-            owner: job.owner.clone().filter(|_| world.rank() == 0),
+            owner: if world.rank() == 0 { job.owner.clone() } else { None },
         };
 
         if world.rank() == 0 {
@@ -85,6 +85,7 @@ impl Writers {
             group: Alone::default().for_checkpoints()?,
             out: self.out.clone(),
             can_write: vec![true],
+            // A different id, so that the staging directories do not collide with those of an unfinished save.
             token: !self.token,
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
@@ -133,7 +134,7 @@ impl Writers {
             let _ = std::fs::remove_dir_all(&staging);
         }
 
-        // All ranks get the same fault, and `lost` does not travel.
+        // The field `lost` is not sent to other ranks. Clear it here too, so that all ranks return the same fault.
         let failure = written?.map(|fault| Fault { lost: None, ..fault });
         let failure = self.roll_call((), |_| failure)?;
         failure.map_or(Ok(()), Err)
@@ -174,6 +175,7 @@ impl Writers {
                 }
                 events::emit(Event::Saved { iteration: save.iteration, path: path.display().to_string() });
                 models.push(path);
+                // Retention links all models of a save together, so it runs after the last one.
                 if models.len() < model_count {
                     return Ok(());
                 }
@@ -272,6 +274,7 @@ pub(super) fn write_files(
     for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
         let mut parts: Vec<WritablePart> = vec![];
         let mut holders = file.holders.clone();
+        // Fake peers send nothing. A state's file then has only this rank's parts, and a model's file is made of zeros.
         if messages.is_fake() && matches!(directory.content, DirectoryKind::State(_)) {
             holders = rank..rank + 1;
         } else if messages.is_fake() && holders != (rank..rank + 1) {

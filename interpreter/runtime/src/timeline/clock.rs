@@ -76,7 +76,9 @@ struct ClockReading {
     answered: i64,
 }
 
-/// The time to add to this rank's clock. A clock that no round trip contradicts is left alone: on one machine it is exact.
+/// The time to add to this rank's clock. The parent read its clock between `asked` and `answered`, so each round trip
+/// bounds the offset from both sides. The result is the middle of the tightest bounds, or 0 if they allow that: ranks
+/// on one machine have the same clock already.
 fn correction(trips: &[ClockReading]) -> i64 {
     let lower_bound = trips.iter().map(|trip| trip.parent_time - trip.answered).max().unwrap_or(0);
     let upper_bound = trips.iter().map(|trip| trip.parent_time - trip.asked).min().unwrap_or(0);

@@ -47,7 +47,8 @@ fn of_call(setup: &Setup, id: NodeId) -> TimedSpan {
     TimedSpan { kind, load, ..in_step(node.name.clone()) }
 }
 
-/// The first rank of a model call that does the same work per token as this one.
+/// Identifies the ranks of a model call whose speeds are comparable, by the first of them. Ranks do the same work per
+/// token if they have the same pipeline stage and, in an MoE, the same experts. None outside a model call.
 fn first_rank_of_shard(setup: &Setup, id: NodeId) -> Option<usize> {
     let mesh = setup.job.placement.mesh(id)?;
     let position = mesh.coordinates(setup.rank)?;

@@ -9,7 +9,8 @@ thread_local! {
     static LOAD: Cell<RankLoad> = Cell::default();
 }
 
-/// Counts the tokens of rows that this rank has sampled or passes through a model.
+/// Adds rows that this rank has sampled or passed through a model to its load: their tokens, and the query-key pairs of
+/// their causal attention.
 pub fn count_load(rows: &impl Lengths) {
     let mut load = LOAD.get();
     for row in 0..rows.prompts() {

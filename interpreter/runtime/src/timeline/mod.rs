@@ -3,6 +3,9 @@
 //! A span runs from the end of the one before. Model calls and moves end by synchronizing with their GPU, so their times are
 //! the GPU's. Machines may share no disk: each rank sends its spans without waiting, and rank 0 takes them where it waits for
 //! the end of that iteration anyway.
+//!
+//! A *span* is one named interval of a rank's time, a *record* holds the spans of one iteration, and a *move* is a
+//! weight sync.
 
 mod clock;
 mod labels;
@@ -170,7 +173,8 @@ impl<'a> Timeline<'a> {
         let total = counts::total();
         let counts = total - std::mem::replace(&mut self.last_counts, total);
         let sizes = load::take();
-        let load = label.load.filter(|_| sizes.tokens > 0).map(|RankLoad { shard, .. }| RankLoad {
+        let load = if sizes.tokens > 0 { label.load } else { None };
+        let load = load.map(|RankLoad { shard, .. }| RankLoad {
             shard,
             passes: counts.micro_batches + counts.decode_steps,
             images: counts.tower_passes,
@@ -199,7 +203,10 @@ fn append(record: &mut RankRecord, span: TimedSpan) {
 
 /// Whether a launch records its iteration with this index, from 0. The first burst is twice as long, since it has the warm-up.
 fn is_recorded(index: usize, world_size: usize) -> bool {
-    (index.saturating_sub(BURST) / BURST).is_multiple_of(world_size.div_ceil(RECORDS_PER_ITERATION))
+    let burst = index.saturating_sub(BURST) / BURST;
+    // With many ranks only some bursts are recorded: every eighth with 1,000 ranks.
+    let burst_stride = world_size.div_ceil(RECORDS_PER_ITERATION);
+    burst.is_multiple_of(burst_stride)
 }
 
 /// Communicates without adding to the rank's counts, which must not depend on times.

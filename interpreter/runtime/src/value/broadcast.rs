@@ -1,4 +1,8 @@
 //! The storage layout of values, and broadcasting by axis name.
+//!
+//! A tensor in *storage form* has one dimension per dense axis. A ragged axis and its parent axes share one last
+//! dimension of packed tokens. So a value over `[B, G]` has the sizes `[B, G]`, and one over `[B, G, T]`, with `T`
+//! ragged over `B` and `G`, has the size `[tokens]`.
 
 use std::sync::Arc;
 

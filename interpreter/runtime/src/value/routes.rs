@@ -161,7 +161,8 @@ impl<'g> Routes<'g> {
     }
 }
 
-/// The rows of each of `items` in a tensor that has them by ascending item, and its number of rows.
+/// Lays out `items` one after another in ascending order. Returns the range of rows of each, in the order given, and
+/// the total number of rows.
 fn in_item_order(items: &[usize], length: impl Fn(usize) -> usize) -> (Vec<Range<usize>>, usize) {
     let mut order = Vec::from_iter(0..items.len());
     order.sort_unstable_by_key(|index| items[*index]);
@@ -184,7 +185,8 @@ fn vector(numbers: impl Iterator<Item = i64>) -> Tensor {
     Tensor::from_slice(&numbers.collect::<Vec<_>>())
 }
 
-/// All-gathers a row for each item, `[items, …]`. A member passes those of the items that `holders` gives it, in their order.
+/// All-gathers a tensor with one row per item, `[items, …]`. `holders[i]` is the member that has item `i`. Each member
+/// passes the rows of its own items as `local`, by ascending item.
 pub fn all_gather_items(group: &dyn Group, holders: &[usize], local: &Tensor) -> Result<Tensor> {
     let mut counts = vec![0i64; group.members().len()];
     if counts.len() == 1 || holders.is_empty() {
@@ -195,7 +197,9 @@ pub fn all_gather_items(group: &dyn Group, holders: &[usize], local: &Tensor) ->
 
     // Parts are padded to one size by repeating their rows.
     let mut shape = local.size();
-    let part = match std::mem::replace(&mut shape[0], max_count) {
+    let local_count = shape[0];
+    shape[0] = max_count;
+    let part = match local_count {
         0 => Tensor::f_zeros(&shape, (local.kind(), Device::Cpu))?,
         held => local.f_index_select(0, &vector((0..max_count).map(|row| row % held)))?,
     };

@@ -23,6 +23,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
         return Err(Fault::internal(format!("row {row} of {length} does not exist")));
     }
 
+    // First the dense axes: `axis` and each of its subsets get an index of their selected positions.
     let positions_by_axis = shapes.within(axis, rows);
     let mut restricted = shapes.clone();
     restricted.set(axis, rows.len());
@@ -45,6 +46,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
         indices.insert(*selected_axis, Tensor::f_from_slice(&index)?);
     }
 
+    // Then each ragged axis with such a parent gets an index of its selected tokens.
     let mut token_indices = HashMap::new();
     for (token_axis, ragged) in shapes.ragged_axes() {
         let mut parents = ragged.parents.iter().enumerate();
@@ -67,6 +69,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
 /// Selects `index` along one parent of a ragged axis. Returns the new axis, and the old position of each of its tokens.
 fn restrict_ragged(ragged: &Ragged, parent_dim: usize, index: &Tensor, shapes: &Shapes) -> Result<(Ragged, Tensor)> {
     let sizes = storage(&ragged.parents, shapes)?;
+    // View the rows as `[outer, selected parent, inner]`, and list the flat numbers of those that are kept.
     let outer: i64 = sizes[..parent_dim].iter().product();
     let inner: i64 = sizes[parent_dim + 1..].iter().product();
 

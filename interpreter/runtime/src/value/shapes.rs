@@ -1,4 +1,7 @@
 //! The current size of every axis: a length if dense, offsets (`cu_seqlens`) if ragged.
+//!
+//! A *part* is a [`Subset`] axis. The *holder* of a response is the one rank that stores its tokens; all ranks know its
+//! length.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -176,7 +179,9 @@ impl Shapes {
     /// The reduction of a tensor over the ranks, detached.
     pub fn all_reduce(&self, local: &Tensor, combine: Combine) -> Tensor {
         let reduced = local.detach().contiguous().copy();
-        if let Some(group) = self.ranks().filter(|_| reduced.numel() > 0) {
+        if let Some(group) = self.ranks()
+            && reduced.numel() > 0
+        {
             unwind_if_lost(group.all_reduce(&reduced, combine));
         }
         reduced
@@ -197,7 +202,8 @@ impl Shapes {
         self.parts.get(&axis)
     }
 
-    /// Maps `axis` to `rows`, and each of its nested subsets to the subset's positions that lie in `rows`, in their order.
+    /// The positions that remain along `axis` and along each of its nested subsets when `rows` are selected, in the
+    /// order of `rows`. If a subset keeps the rows `[1, 4, 5]`, selecting `[5, 0, 1]` leaves its positions `[2, 0]`.
     pub fn within(&self, axis: AxisId, rows: &[usize]) -> HashMap<AxisId, Vec<usize>> {
         let mut by_axis = HashMap::from([(axis, rows.to_vec())]);
         let mut parts: Vec<(&AxisId, &Arc<Subset>)> = self.parts.iter().collect();

@@ -4,6 +4,8 @@
 //! counters and publishes the first loss. To the other ranks, the store's answers are the heartbeat of rank 0.
 //!
 //! Silence is a sum of pauses and not a difference of clocks, so the time for which the whole job is suspended does not count.
+//!
+//! The *store* is the key-value store of the rendezvous, which rank 0 hosts.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -103,8 +105,12 @@ impl Heartbeat {
     fn read_peers(&self, urgency: Urgency) -> Result<()> {
         for (rank, (previous, silence)) in lock(&self.peers).iter_mut().enumerate().skip(1) {
             let count = self.control.add(&counter_key(rank), 0)?;
-            // Before its first heartbeat a rank may still be opening its GPU.
-            if std::mem::replace(previous, count) != count || count <= 0 {
+            let has_advanced = count != *previous;
+            *previous = count;
+
+            // The counter is 0 before the first heartbeat, while a rank may still be opening its GPU, and negative after it has left.
+            let is_watched = count > 0;
+            if has_advanced || !is_watched {
                 *silence = Silence::default();
             } else {
                 self.extend(rank, silence, INTERVAL, urgency);

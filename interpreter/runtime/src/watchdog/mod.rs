@@ -73,7 +73,7 @@ struct WatchState {
     /// The error of a run that was silent for too long.
     failure: OnceLock<Fault>,
     heartbeat: Option<Heartbeat>,
-    /// The end of a run that any rank has closed.
+    /// When the run is to stop, once any rank has announced that.
     stop_time: Mutex<Option<StopTime>>,
     is_in_last_save: AtomicBool,
     saves_alone: AtomicBool,
@@ -176,7 +176,9 @@ impl Watchdog {
     /// The error to report for a rank that has ended with `fault`: this watchdog's own, or `fault` with the host of a missing rank.
     pub fn explain(&self, mut fault: Fault) -> Fault {
         let missing = fault.lost.as_ref().and_then(|lost| lost.missing);
-        if let Some(rank) = missing.filter(|_| self.hosts().are_several()) {
+        if let Some(rank) = missing
+            && self.hosts().are_several()
+        {
             fault.diagnostic.message += &format!(" ({})", self.hosts().describe(rank));
         }
         self.failure().unwrap_or(fault)
@@ -222,9 +224,11 @@ impl WatchState {
             let cpu_before = std::mem::replace(&mut cpu, cpu_time());
             // CPU time counts as progress only without a GPU: a rank that waits for its GPU spins.
             let is_computing = self.device == Device::Cpu && cpu - cpu_before > pause / 4;
-            let new_total = self.control.add("progress", (steps != steps_before || is_computing).into())?;
+            let has_advanced = steps != steps_before || is_computing;
+            let new_total = self.control.add("progress", i64::from(has_advanced))?;
             self.unanswered.store(0, Ordering::SeqCst);
-            if std::mem::replace(&mut total, new_total) != new_total {
+            if new_total != total {
+                total = new_total;
                 self.silent.store(0, Ordering::SeqCst);
                 *lock(&self.stall) = None;
             }
@@ -262,7 +266,7 @@ impl WatchState {
 
     fn urgency(&self) -> Urgency {
         match *lock(&self.stop_time) {
-            // All ranks have come to this save, which is worth the whole timeout and may congest the network.
+            // The last save may congest the network and delay heartbeats, so it gets the full timeout.
             _ if self.is_in_last_save.load(Ordering::SeqCst) => Urgency::Normal,
             Some(StopTime::AfterIteration) => Urgency::Stopping,
             None if self.stop.is_asked() => Urgency::Stopping,
@@ -273,7 +277,10 @@ impl WatchState {
 
     /// Counts one tick of the heartbeats, and ends the run if a rank is lost.
     fn check_heartbeats(&self) {
-        let heartbeat = self.heartbeat.as_ref().filter(|_| !self.saves_alone.load(Ordering::SeqCst));
+        if self.saves_alone.load(Ordering::SeqCst) {
+            return;
+        }
+        let heartbeat = self.heartbeat.as_ref();
         let Some(lost) = heartbeat.and_then(|heartbeat| heartbeat.check(TICK, self.urgency())) else {
             return;
         };
@@ -330,6 +337,8 @@ impl WatchState {
             }
         }
 
+        // If the calls were cancelled and the last save has not begun, abort its traffic after one grace period, and
+        // exit after two.
         let overdue = lock(&self.overdue).as_mut().map(|ticks| {
             *ticks += 1;
             TICK * *ticks
@@ -337,7 +346,9 @@ impl WatchState {
         if overdue == Some(GRACE) {
             self.control.abort(Traffic::Checkpoints);
         }
-        if let Some(failure) = self.failure.get().filter(|_| overdue == Some(2 * GRACE)) {
+        if overdue == Some(2 * GRACE)
+            && let Some(failure) = self.failure.get()
+        {
             events::abort(failure.clone());
         }
     }

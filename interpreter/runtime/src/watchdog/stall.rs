@@ -1,4 +1,7 @@
 //! Names the ranks that are to blame when a run is silent.
+//!
+//! A run is *silent* while no rank adds to the shared progress counter. Each rank's watchdog then publishes a [`Note`]
+//! with the counter's value. A rank whose note lacks that value is *frozen*: not even its watchdog thread runs.
 
 use std::time::Duration;
 
@@ -47,7 +50,8 @@ impl Stall {
     /// none until it has published the result.
     pub fn find(control: &dyn Control, ranks: usize, total: i64, hosts: &Hosts) -> Result<Option<Stall>> {
         let key = format!("stall/{total}");
-        if control.add(&format!("{key}/asked"), 1)? == 1 {
+        let is_first_to_ask = control.add(&format!("{key}/asked"), 1)? == 1;
+        if is_first_to_ask {
             let note = |rank| Ok(serde_json::from_str(&control.get(&format!("note/{rank}"))?).unwrap_or_default());
             let notes = (0..ranks).map(note).collect::<Result<Vec<Note>>>()?;
             control.set(&key, &serde_json::json!(Stall::among(&notes, total, hosts)).to_string())?;

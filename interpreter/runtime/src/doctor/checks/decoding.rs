@@ -24,7 +24,8 @@ use crate::model::ops::rope::decoding_tables;
 /// Steps that the tables of a [`DecodeBatch`] cover.
 const STEPS: usize = 2;
 
-/// Groups of responses in the middle of decoding, each group over a prompt of its own, at the second of two steps.
+/// A made-up batch in the middle of decoding, with a random KV cache. It has groups of responses, and each group shares
+/// one prompt. The kernels run at the second of the [`STEPS`] steps.
 struct DecodeBatch {
     gpu: Gpu,
     op: AttentionOp,
@@ -44,6 +45,7 @@ impl DecodeBatch {
         let tokens = subject.tokens as usize;
         let groups = tokens.div_ceil(512);
         let group = (tokens / 8).min(8);
+        // The first `groups` slots of the cache hold the prompts. Each later slot holds one response.
         let token_slot = |row: usize| {
             let prompt = tokens / 4 + 5;
             let response = tokens / 8 + 2 * row;
@@ -84,6 +86,7 @@ impl DecodeBatch {
     }
 }
 
+/// Applies the QK norm and RoPE to one token per response, and writes its key and value to the cache.
 pub fn kv_store(subject: &Subject) -> BuiltCase<'_> {
     let Some(batch) = DecodeBatch::new(subject)? else {
         return Ok(None);
@@ -94,7 +97,8 @@ pub fn kv_store(subject: &Subject) -> BuiltCase<'_> {
     let writes = SlotMapping::new(&batch.slots, &batch.token_slots, STEPS, subject.device)?;
     let [qkv, mut queries] = [shape.qkv(), shape.queries()].map(|width| subject.random(&[batch.rows(), width as i64]));
     let [q_norm, k_norm] = [(); 2].map(|()| subject.random(&[shape.dim as i64]));
-    let rule = op.qk_norm.filter(|_| !op.norms_all_heads()).map(|[q_norm, _]| q_norm.rule);
+    let per_head_norms = if op.norms_all_heads() { None } else { op.qk_norm };
+    let rule = per_head_norms.map(|[q_norm, _]| q_norm.rule);
     let rope = op.rope.map(|index| {
         let rope = &decoding_tables(&subject.config, subject.tokens as usize)[index];
         (Tensor::from_slice(rope.table()).to_device(subject.device), rope.dim())
@@ -142,7 +146,8 @@ pub fn attention(subject: &Subject) -> BuiltCase<'_> {
     let mut spans: Vec<Prefix> = batch.token_slots.iter().filter_map(|place| place.context).collect();
     spans.dedup();
     spans.extend(batch.token_slots.iter().map(|place| place.own));
-    let vectors_per_position = batch.op.latent.map_or(2, |_| 1);
+    // A position holds one latent vector, or else a key and a value.
+    let vectors_per_position = if batch.op.latent.is_some() { 1 } else { 2 };
     let positions: usize = spans.iter().map(|span| span.len).sum();
 
     let case = subject.case(move || {
@@ -245,7 +250,8 @@ pub fn sampler(subject: &Subject) -> BuiltCase<'_> {
         let mut outputs = vec![];
         for rule in rules {
             let [tokens, logps] = draw(rule)?;
-            // A log-probability near 0 has an absolute error, not a relative one.
+            // Errors are measured relative to the largest magnitude. The shift keeps that magnitude at 1 or more, even
+            // if all log-probabilities are near 0.
             outputs.extend([tokens, logps - 1.0]);
         }
         Ok(outputs)

@@ -21,9 +21,12 @@ pub fn chunked(subject: &Subject) -> BuiltCase<'_> {
 
     let len = subject.tokens as usize;
     let ranges = [0..len / 3, len / 3..len / 2, len / 2..len];
-    let tree = ranges
-        .clone()
-        .map(|tokens| Branch { before: Vec::from_iter((tokens.start > 0).then_some(0..len / 3)), tokens });
+    // In training, the first range is the prompt, and the other two are responses that follow it.
+    let prompt = &ranges[0];
+    let tree = ranges.clone().map(|tokens| {
+        let is_response = tokens.start > 0;
+        Branch { before: if is_response { vec![prompt.clone()] } else { vec![] }, tokens }
+    });
     let sequences = ranges.map(|tokens| Branch { before: vec![], tokens });
     let [training, prefill] =
         [tree, sequences].map(|branches| ChunkedDelta::new(shape, &branches, (subject.kind, subject.device)));

@@ -100,7 +100,8 @@ fn training<'s>(subject: &'s Subject, op: &MoeOp, path: MoePath) -> Case<'s> {
     })
 }
 
-/// The model's MoE with `path`, or with the loop while the kernels are disabled. None if it cannot use them.
+/// The model's MoE op and the path to run it on: `path`, or the plain loop over experts while the grouped GEMM is
+/// disabled. None if the model has no MoE, or if the kernels do not support it.
 fn moe(subject: &Subject, path: MoePath) -> Option<(&MoeOp, MoePath)> {
     let op = subject.blocks().find_map(|block| match &block.output {
         Output::Moe(op) => Some(&**op),
@@ -119,5 +120,7 @@ fn local_experts(subject: &Subject, op: &MoeOp) -> i64 {
 /// An uneven choice of experts, `[tokens, k]`. One of them belongs to another rank.
 fn select_experts(subject: &Subject, op: &MoeOp, tokens: i64) -> Tensor {
     let draws = subject.random_as(Kind::Float, &[tokens, op.router.top_k as i64]);
+    // The draws are within ±2, so this gives indices from 0 up to and including the number of local experts, most of
+    // them low. The highest index stands for an expert of another rank.
     (draws.square() * ((local_experts(subject, op) + 1) as f64 / 4.0)).to_kind(Kind::Int64)
 }

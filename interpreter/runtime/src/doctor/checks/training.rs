@@ -1,4 +1,7 @@
 //! Cases for the ops of scoring and training, each forward and backward.
+//!
+//! Each function makes random inputs and returns a closure that runs the op. The worker builds it once with the fast
+//! path and once without. `moved` counts the bytes that the op reads and writes, which give its bandwidth.
 
 use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Output};
 use rlhf_kernels::logp::Distributions;
@@ -72,6 +75,7 @@ pub fn qk_norm_rope(subject: &Subject) -> BuiltCase<'_> {
     let Some(mut op) = subject.attention().filter(is_fused) else {
         return Ok(None);
     };
+    // Make the two norms refer to the entries 0 and 1 of `params` below.
     for (id, norm) in op.qk_norm.iter_mut().flatten().enumerate() {
         (norm.weight, norm.bias) = (id, None);
     }
@@ -123,14 +127,15 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
         return Ok(None);
     }
 
-    // Positions and prompt lengths are in 24ths of the tokens.
+    // Positions and lengths are in 24ths of the tokens. The groups take 0..10 and 14..24, and the lone sequence takes
+    // 10..14. Within a group the prompt comes first, then one response up to 9, and another up to 10.
     let offset = |part: usize| subject.tokens as usize * part / 24;
     let packing = |prompt: usize| {
         let group = |first: usize| {
             let shared = offset(first)..offset(first + prompt);
             let parts = [(0, prompt), (prompt, 9), (9, 10)];
             parts.map(|(from, to)| Branch {
-                before: Vec::from_iter((from > 0).then(|| shared.clone())),
+                before: if from == 0 { vec![] } else { vec![shared.clone()] },
                 tokens: offset(first + from)..offset(first + to),
             })
         };
@@ -138,14 +143,16 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
         Vec::from_iter(group(0).into_iter().chain([lone]).chain(group(14)))
     };
 
+    let long_prompt = 7;
+    let short_prompt = 1;
     let mut full = op;
     full.shape.window = None;
-    let windowed = op.shape.window.map(|_| (op, 7));
+    let windowed = op.shape.window.map(|_| (op, long_prompt));
     let packed = |(op, prompt): (AttentionOp, usize)| {
         let attention = PackedAttention::new(op.shape, &packing(prompt), None, (subject.kind, subject.device));
         (op, attention)
     };
-    let variants = [(full, 7), (full, 1)].into_iter().chain(windowed);
+    let variants = [(full, long_prompt), (full, short_prompt)].into_iter().chain(windowed);
     let variants: Vec<_> = variants.map(packed).collect();
 
     let rope = RopeTables::new(&subject.config, &[0], subject.device);
@@ -177,6 +184,7 @@ pub fn logp(subject: &Subject) -> BuiltCase<'_> {
         let mut distributions = Distributions::new(&targets, 0.7);
         distributions.fold(&chunks[0], 0)?;
         distributions.fold(&chunks[1], width)?;
+        // Adding 1 stands in for the all-reduces with the other rank.
         let add_one = |tensor: &Tensor| drop(tensor.shallow_clone().g_add_scalar_(1.0));
         distributions.join(add_one, add_one)?;
         let [logp, entropy] = distributions.scores()?;

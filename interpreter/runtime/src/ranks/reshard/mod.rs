@@ -2,6 +2,10 @@
 //!
 //! In each [wave](rlhf_plan::waves) a rank posts its sends, receives, and then waits for the sends of the wave before. So it holds
 //! three waves at most. A receive waits only for sends that are posted after earlier waves, so no cycle of waits can form.
+//!
+//! A *bucket* is a list of pieces of matrices that are packed into one message. A *wave* is a set of buckets of bounded
+//! size. Waves are grouped into *rounds*: the first round sends from the source buffer, and later rounds pass on what a
+//! rank has received.
 
 use std::collections::BTreeSet;
 

@@ -56,7 +56,9 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
             let means = row_means::of(graph, metric.expr, axis, &mut frame.env).map_err(|f| f.at(metric.span))?;
             for (row, mean) in rows.iter_mut().zip(means) {
                 row.metrics.insert(metric.name.clone(), mean.value);
-                row.weights.extend((mean.weight != 1.0).then(|| (metric.name.clone(), mean.weight)));
+                if mean.weight != 1.0 {
+                    row.weights.insert(metric.name.clone(), mean.weight);
+                }
             }
         }
 

@@ -2,6 +2,9 @@
 //!
 //! `mean(r)` over `[H, G]` gives each row the mean of its group, and `-sum(lp) / count(mask)` its mean per token. A metric such as
 //! `max(r)` or `std(r)` has no such form.
+//!
+//! The analysis works up from the metric's reductions, and gives each scalar subexpression a [`Form`]: a constant, a
+//! sum over the rows, or a ratio of two such sums. Only a ratio can be split into row means.
 
 use std::collections::HashMap;
 
@@ -57,8 +60,10 @@ impl Form {
     fn combine(self, op: Binary, other: Form) -> Form {
         use Form::{Constant, Mean, Other, Sum};
         let added = |a: &[f64], factor: f64, b: &[f64]| a.iter().zip(b).map(|(a, b)| a + factor * b).collect();
-        let is_weighted =
-            |(sum, weight): (&f64, &f64)| weight.is_finite() && *weight > 0.0 || [*sum, *weight] == [0.0; 2];
+        let is_weighted = |(sum, weight): (&f64, &f64)| {
+            let is_empty_row = *sum == 0.0 && *weight == 0.0;
+            is_empty_row || (weight.is_finite() && *weight > 0.0)
+        };
 
         match (op, self, other) {
             (Binary::Sub, a, b) => a.combine(Binary::Add, b.times(-1.0)),

@@ -49,6 +49,7 @@ fn with_shorter_texts(sample: &Json, max_bytes: usize) -> Result<Json, Json> {
         if text_bytes <= MIN_TEXT_BYTES {
             return Err(shorter);
         }
+        // Lower the limit in proportion to the excess, and by another 10 %, so that few attempts are needed.
         text_bytes = (text_bytes * max_bytes / bytes * 9 / 10).max(MIN_TEXT_BYTES);
     }
 }
