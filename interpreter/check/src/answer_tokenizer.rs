@@ -1,7 +1,11 @@
-//! The tokenizer of an `answer` that models with different vocabularies score.
+//! Chooses the tokenizer of an `answer` (a response from the data) that models with different vocabularies score.
 //!
-//! The default is the first scoring model's. If that is a teacher with extra tokens, the student could not read
-//! them, so the student's is used. A reward model tokenizes the text again, so it gives way to any model that cannot read its tokens.
+//! The *writer* is the model whose tokenizer encodes the response, and a *reader* is any model that scores the tokens.
+//! The first reader is the writer by default. A reader that cannot read the writer's tokens becomes the writer in two
+//! cases:
+//!
+//! * The writer can read the reader's tokens, as a teacher with extra tokens can read its student's.
+//! * The writer is a reward model that tokenizes the text again anyway, and the reader is not.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -24,8 +28,9 @@ pub(super) fn settled<'g>(
         forwards.filter(|forward| forward.model == model).all(|forward| reads_text(graph, forward))
     };
 
+    // Whether `reader` should become the writer; `None` if their tokenizers look equal or cannot be loaded.
     let mut should_replace = |reader: ModelId, writer: ModelId| {
-        let gives_way = tokenizes_again(writer) && !tokenizes_again(reader);
+        let only_reader_needs_tokens = tokenizes_again(writer) && !tokenizes_again(reader);
         let source_of = |model| TokenizerSource::of(graph, model, folder);
         let reader = source_of(reader)?;
         let writer = source_of(writer)?;
@@ -36,7 +41,7 @@ pub(super) fn settled<'g>(
 
         let reader = load(&reader).ok()?;
         let writer = load(&writer).ok()?;
-        Some((gives_way || writer.reads_tokens_of(&reader)) && !reader.reads_tokens_of(&writer))
+        Some((only_reader_needs_tokens || writer.reads_tokens_of(&reader)) && !reader.reads_tokens_of(&writer))
     };
 
     let mut settled = Cow::Borrowed(graph);
@@ -56,7 +61,7 @@ pub(super) fn settled<'g>(
     settled
 }
 
-/// Lengths of the files that name tokens.
+/// The sizes of a checkpoint's tokenizer files, as a cheap fingerprint of its tokenizer.
 fn tokenizer_file_sizes(dir: &Path) -> Vec<Option<u64>> {
     let size = |file| Some(dir.join(file).metadata().ok()?.len());
     files::untouched().map(size).collect()

@@ -1,4 +1,7 @@
 //! The datasets of a check: their files, and their rows, read on demand.
+//!
+//! A dataset's *head* is its first rows, which are all that a quick check reads. Only heads stay in memory. Its
+//! *stamps* are compared to detect that its files have changed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -54,12 +57,12 @@ pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files
     let parts = rlhf_data::data_files(&data, folder)?;
     let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
     let mut stamps = match data.format {
-        DataFormat::Range => vec![Some((data.path.as_str().into(), 0, 0))],
+        DataFormat::Range => vec![stamp_of_name(&data.path)],
         _ => paths.iter().map(|p| stamp(p)).collect(),
     };
 
     // Findings also depend on the choice of a sheet or a split, and on the other files of a folder.
-    stamps.extend(data.split.iter().chain(&data.config).map(|name| Some((name.into(), 0, 0))));
+    stamps.extend(data.split.iter().chain(&data.config).map(|name| stamp_of_name(name.as_str())));
     let root = Path::new(&data.path);
     let split = if data.format == DataFormat::Hf { rlhf_data::split_files(&data, root)? } else { Default::default() };
     let folders =
@@ -77,6 +80,11 @@ pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files
         split: data.split,
     };
     Ok(Some(Files { key, parts, stamps, unread: split.unread }))
+}
+
+/// A stamp for an input that is not a file, such as the name of a split.
+fn stamp_of_name(name: &str) -> Stamp {
+    Some((name.into(), 0, 0))
 }
 
 /// The first rows of datasets, kept between checks.

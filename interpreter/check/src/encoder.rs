@@ -1,4 +1,7 @@
 //! Tokenises the rows of one call as a run does.
+//!
+//! A *call* is a place in the program that tokenises a prompt, such as `generate` or `answer`. Its [`Encoder`] turns
+//! each row into an [`Example`], which the rules then inspect.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -95,10 +98,11 @@ impl Example {
         roles.find(|role| !encoder.roles.contains(*role))
     }
 
-    /// An unknown role, if no token is trained on: it may be meant as the assistant.
+    /// A role that the data probably uses in place of `assistant`: the template does not know the role, and no token of
+    /// the response is trained on.
     pub fn misnamed_assistant(&self, encoder: &Encoder) -> Option<&str> {
         let is_trained = self.response.iter().any(|r| r.loss_mask.contains(&true));
-        self.unknown_role(encoder).filter(|_| encoder.has_chat_response() && !is_trained)
+        if encoder.has_chat_response() && !is_trained { self.unknown_role(encoder) } else { None }
     }
 
     /// The number of prompt and response tokens.
@@ -126,10 +130,10 @@ impl<'a> Encoder<'a> {
         })
     }
 
-    /// The dataset whose rows it tokenises; none if only a run knows its prompt and its response.
+    /// The index of the call's dataset; `None` if neither the prompt nor the response can be computed from a row.
     pub fn data(&self) -> Option<usize> {
         let is_known = self.call.prompt.is_some() || self.call.response.is_some();
-        self.call.data.filter(|_| is_known)
+        if is_known { self.call.data } else { None }
     }
 
     /// Whether its tokens differ from row to row.
@@ -166,7 +170,8 @@ impl<'a> Encoder<'a> {
         name(self.call.response.as_ref(), "the response")
     }
 
-    /// `of the first ` if rows were left unchecked, else `of `.
+    /// The words between two counts in a message: "3 of 80 rows", or "3 of the first 80 rows" if later rows were left
+    /// unchecked.
     pub fn of(&self) -> &'static str {
         if self.complete { "of " } else { "of the first " }
     }
@@ -181,11 +186,14 @@ impl<'a> Encoder<'a> {
         let row = &TokenizedRow { row, encoder: self };
         let [question, answer] = [&self.call.prompt, &self.call.response].map(|expr| Some(expr.as_ref()?.eval(row)));
         if question.iter().chain(&answer).any(|evaluated| evaluated.is_filtered_out) {
+            // Evaluate again on the plain row, which has no tokenizer. If the row is kept then, a condition on
+            // `tokens(…)` is what dropped it.
             let is_dropped_by_tokens = self.call.prompt.iter().any(|prompt| !prompt.eval(row.row).is_filtered_out);
             return Example { is_dropped_by_tokens, ..Example::default() };
         }
 
-        // A prompt that is none is D302; a response that is none is empty.
+        // Skip a prompt that evaluates to none, which `rule::columns` reports. A response that evaluates to none counts
+        // as an empty text.
         let question = question.and_then(|evaluated| match evaluated.value? {
             _ if evaluated.has_none => None,
             Scalar::Text(text) if self.call.chat => Some(TextOrChat::Chat(Conversation::user(&*text?))),
@@ -197,7 +205,8 @@ impl<'a> Encoder<'a> {
         let lacks_template = !question.iter().all(can_render);
         let example = match (question.filter(can_render), answer.filter(can_render)) {
             (Some(question), answer) => self.encode(question, answer),
-            // The prompt is unknown; it could change the response's tokens only at the boundary.
+            // The prompt is unknown, so a placeholder stands in for it. The real prompt could change the response's
+            // tokens only where the two meet.
             (None, answer @ Some(TextOrChat::Text(_))) => {
                 Example { prompt: None, ..self.encode(TextOrChat::Text("?".into()), answer) }
             }

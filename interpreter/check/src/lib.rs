@@ -203,8 +203,9 @@ impl Session {
         let inputs = (row_rule_inputs(graph, &view, &stamps, extent), Vec::from_iter(calls), datasets);
 
         let mut compute = || preview::compute(graph, &view, &mut loader, shown_rows, &mut load);
-        // Rows stay out of the cache, which holds no secret.
-        match result_cache::key(&("preview", inputs)).filter(|_| shown_rows == 0) {
+        // A preview that shows rows is not cached, since rows may contain secrets.
+        let key = if shown_rows == 0 { result_cache::key(&("preview", inputs)) } else { None };
+        match key {
             Some(key) => self.previews.get_or_compute(&key, || Some(compute())),
             None => compute(),
         }
@@ -258,7 +259,7 @@ impl Session {
         })
     }
 
-    /// Tries the rewards on the gold answers.
+    /// Tries the rewards on the gold answers. `resolved` tells for each reward whether its code was found.
     fn try_rewards(
         &mut self,
         graph: &Graph,
@@ -270,6 +271,7 @@ impl Session {
     ) -> Vec<Finding> {
         let user_python = python::of_user();
         let stamps = loader.stamps();
+        // This label is part of the cache key, so that a shorter trial never stands in for a more thorough one.
         let trial_kind = match extent {
             Extent::All => "gold of all",
             _ if self.scripts == Scripts::BeforeRun => "gold",
@@ -279,7 +281,8 @@ impl Session {
         let mut findings = vec![];
         let python = || python::for_rewards(graph, folder);
         let workers = Vec::from_iter(graph.rewards.iter().map(|reward| TrialWorkers::new(reward, folder, &python)));
-        // Ranks report a failed import only after they have loaded their models.
+        // The ranks import the rewards too, but report a failure only after loading their models. If that is quick, a
+        // trial that would only import a reward is not worth its time.
         let is_imported_soon = self.scripts == Scripts::BeforeRun && rule::checkpoint::load_quickly(graph, folder);
 
         for scoring in &view.scorings {
@@ -295,10 +298,12 @@ impl Session {
                 continue;
             };
 
+            // An inconclusive trial is reported but not cached, so that the next check tries again.
             let mut uncached = None;
             findings.extend(self.cache.get_or_compute(&key, || {
                 let trial = rule::reward_trial::check(view, scoring, &workers[index], loader, extent);
-                // A run shows a wrong result in its first batch, and makes no calls that the data does not ask for.
+                // Before a run, the reward is not called on a made-up response: the run's first batch reveals a result
+                // of the wrong type anyway.
                 if self.scripts != Scripts::BeforeRun
                     && let Some(wrong) =
                         rule::reward_trial::check_result(view, scoring, &workers[index], loader, &trial)

@@ -37,6 +37,7 @@ pub fn local_code(graph: &Graph, folder: &Path) -> BTreeSet<PathBuf> {
     code_files
 }
 
+/// The code files that a reward's declaration names: its Python files, or the scripts and `-m` modules in its command.
 fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
     match &reward.source {
         RewardSource::Python { file, .. } => {
@@ -60,6 +61,7 @@ fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
     }
 }
 
+/// Whether a file has the extension of a script, or has no extension and is executable.
 fn is_code(path: &Path) -> bool {
     match path.extension() {
         Some(extension) => SCRIPTS.iter().any(|known| extension == *known),
@@ -67,9 +69,14 @@ fn is_code(path: &Path) -> bool {
     }
 }
 
-/// The files that the import statements of a Python file may mean, or the scripts that another script names. Most do not exist.
+/// Candidate paths of the code that the script at `path` uses; the caller drops those that do not exist.
+///
+/// For Python, each import is resolved against each folder of `roots`. For another language, every word of the script
+/// is tried as a path below those folders.
 fn imported_files(path: &Path, roots: &[PathBuf]) -> Option<Vec<PathBuf>> {
-    path.metadata().ok().filter(|file| file.len() <= MAX_SOURCE_BYTES)?;
+    if path.metadata().ok()?.len() > MAX_SOURCE_BYTES {
+        return None;
+    }
     let text = untrusted::read(path).ok().filter(|text| !text.contains('\0'))?;
 
     let is_python = path.extension() == Some("py".as_ref())
@@ -102,6 +109,7 @@ fn imported_files(path: &Path, roots: &[PathBuf]) -> Option<Vec<PathBuf>> {
         let mut cursor = node.walk();
         let names = node.children_by_field_name("name", &mut cursor);
         let names = names.map(|name| source(name.child_by_field_name("name").unwrap_or(name)));
+        // `from a import b` may load the submodule `a.b`, and always runs `a` itself.
         let package_init = (!from.is_empty()).then_some("__init__");
         for name in names.chain(package_init) {
             paths.extend(roots.iter().flat_map(|root| module_files(root, &format!("{from}.{name}"))));

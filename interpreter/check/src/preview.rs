@@ -43,7 +43,8 @@ pub struct DataPreview {
 }
 
 impl Preview {
-    /// One line for each dataset of which there is more to say than the program declares.
+    /// Describes the datasets, one line each. A training set is listed only if rows are skipped or there are remarks on
+    /// how it is read. Another dataset is listed only if its remarks add to those on the training sets.
     pub fn lines(&self) -> Vec<String> {
         let needs_line = |data: &&DataPreview| {
             if data.trained {
@@ -137,6 +138,7 @@ fn show(graph: &Graph, encoder: &Encoder, data: &str, row: &Row) -> Option<Shown
     Some(ShownRow { data: data.into(), row: row.number, binding: call.name.clone(), ids, trained, pieces, truncated })
 }
 
+/// Decodes `ids` into pieces of text. A new piece begins wherever `trained` changes.
 fn pieces(tokenizer: &Tokenizer, ids: &[u32], trained: &[bool]) -> Vec<Piece> {
     let mut pieces = vec![];
     let mut start: usize = 0;

@@ -14,8 +14,8 @@ use super::encoder::Encoder;
 use super::result_cache::{self, ResultCache};
 use super::view::View;
 
-/// Mean tokens of a prompt in the first rows of the data, of the step's first call whose tokenizer and data are on
-/// this machine. Cached on disk.
+/// The mean number of tokens of a prompt, over the first rows of the data. It is measured on the step's first call
+/// whose tokenizer and data are on this machine, and cached on disk.
 pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
     prompt_tokens_in(&mut ResultCache::user(), graph, folder)
 }
@@ -34,7 +34,8 @@ fn prompt_tokens_in(cache: &mut ResultCache<Option<f64>>, graph: &Graph, folder:
     })
 }
 
-/// A `statistic` of the first prompts of a call, cached under `name`.
+/// Tokenizes the first prompts of each call of the step in turn, and returns the first value that `statistic` gives for
+/// them. `name` tells the statistics apart in the cache.
 fn measure<T: Clone + Serialize + DeserializeOwned>(
     name: &str,
     cache: &mut ResultCache<Option<T>>,
@@ -48,7 +49,7 @@ fn measure<T: Clone + Serialize + DeserializeOwned>(
     step_calls.find_map(|(index, call)| {
         let data = &graph.data[call.prompt.as_ref()?.data()?];
         let source = call.tokenizer.as_ref()?;
-        let files = data_cache::locate(data, folder, Extent::Head).ok()??;
+        let files = data_cache::locate(data, folder, Extent::Head).ok().flatten()?;
 
         let prompt = (&call.prompt, call.chat);
         let data_inputs = (&data.format, data.options, &files.stamps);

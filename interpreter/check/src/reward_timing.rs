@@ -29,7 +29,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Rew
     let mut loader = RowLoader::new(&mut data_cache, &files);
     let stamps = loader.stamps();
 
-    // Another Python is tried only when a reward runs, so the cache key has the user's.
+    // The cache key has the user's Python, because finding the one that really runs the rewards starts a process.
     let user_python = python::of_user();
     for scoring in &view.scorings {
         let index = scoring.reward.0 as usize;
@@ -46,6 +46,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Rew
             let python = python::for_rewards(graph, folder);
             Some(seconds_per_call(&view, scoring, reward, &mut loader, (folder, python.as_str())))
         });
+        // A reward that is called in several places gets its slowest time.
         if let Some(slower) = measured.filter(|time| time.seconds > seconds[index].seconds) {
             seconds[index] = slower;
         }

@@ -19,7 +19,8 @@ const SETTINGS: [(&str, &str); 5] = [
     (PLAIN_FORM, "`form=plain`"),
 ];
 
-/// Rewrites the help of a diagnostic of a shipped program, whose options are all reached by settings.
+/// Rewrites a help text to name command-line settings in place of options: `iterations:` becomes `steps=`. This suits
+/// shipped programs, which have a setting for each of these options.
 pub fn advise_settings(diagnostic: &mut Diagnostic) {
     if let Some(help) = &mut diagnostic.help {
         for (option, setting) in SETTINGS {
@@ -28,7 +29,8 @@ pub fn advise_settings(diagnostic: &mut Diagnostic) {
     }
 }
 
-/// Tells each call the param that is its limit, as `limit` is in `[W: ..limit]`.
+/// Records in each call the settings that advice may name. The param that limits the response is found in the source
+/// text of its axis: it is `limit` in `[W: ..limit]`.
 pub(crate) fn name_limits(view: &mut View, graph: &Graph, sources: &Sources) {
     let has_param = |name: &str| graph.params.iter().any(|param| param.name == name);
     for index in 0..view.calls.len() {

@@ -43,6 +43,7 @@ pub fn read_template(model: &Model, folder: &Path) -> Result<Option<String>> {
 impl TokenizerSource {
     /// The source of a model whose files are on this machine; `folder` is the program's.
     pub fn of(graph: &Graph, model: ModelId, folder: &Path) -> Option<TokenizerSource> {
+        // A model may inherit its `template:` from another, so find a model that declares it.
         let declared = graph.models.iter().find(|other| other.template.as_deref() == graph.template(model))?;
         Some(TokenizerSource {
             folder: rlhf_hub::local_tokenizer(graph.head(model).checkpoint()?, folder)?,
@@ -73,7 +74,7 @@ impl TokenizerSource {
         Some(ImageLayout::load(&Config::load(base).ok()?, &[&self.folder, base], self.image_tokens))
     }
 
-    /// Whether the model has an `image_tokens:` that the tokens of `other` do not follow.
+    /// Whether this model sets `image_tokens:`, and `other` sets another value or none.
     pub fn limits_images_unlike(&self, other: &TokenizerSource) -> bool {
         self.image_tokens.is_some() && self.image_tokens != other.image_tokens
     }
@@ -91,6 +92,6 @@ fn read(name: &str, folder: &Path) -> std::result::Result<String, String> {
         return Err("it has over 1 MiB; `template:` names a Jinja file".into());
     }
     let text = untrusted::read(&path).map_err(|error| format!("{error}; `template:` names a Jinja file"))?;
-    // Python reads line ends in this way. A byte order mark would begin every prompt.
+    // Convert line ends as Python does, and drop a byte order mark, which would otherwise begin every prompt.
     Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
 }

@@ -1,5 +1,7 @@
-//! The parts of a program that the data decides: calls that tokenise texts, models that read them, and
-//! rewards that are called on them.
+//! A summary of the graph for the rules: the calls that tokenise texts, the other models that read those tokens, and
+//! the calls of rewards.
+//!
+//! These parts are serialized into cache keys. Spans are skipped there, so that moving a line does not change a key.
 
 use std::path::Path;
 
@@ -179,6 +181,7 @@ impl View {
         span.unwrap_or_default()
     }
 
+    /// Adds `node` to the calls if it tokenises a prompt.
     fn add_call(
         &mut self,
         graph: &Graph,
@@ -201,7 +204,8 @@ impl View {
             return;
         };
 
-        // A column's span is its declaration; the text to change is the call.
+        // Point at an argument only if it is written inside the call. The span of a column, for example, is its
+        // declaration, which is not the text to change.
         let span = |e: ExprRef| {
             let expr_span = graph.expr(e).span;
             let is_inside =
@@ -242,6 +246,8 @@ impl View {
         });
     }
 
+    /// Finds the models that read a call's tokens, but have another tokenizer or image limit than the call's model. A
+    /// model reads tokens in a forward pass, when it continues a rollout, or when it takes part in sampling one.
     fn add_readers(&mut self, graph: &Graph, tokenizers: &[Option<TokenizerSource>]) {
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
@@ -276,6 +282,8 @@ impl View {
         }
     }
 
+    /// Lists the step's reward calls that a check can make: every argument is a sampled text, or is computed from a
+    /// row.
     fn add_reward_calls(&mut self, graph: &Graph, compiler: &RowCompiler) {
         for id in graph.order(Scope::Step) {
             let NodeKind::Reward { reward, args, .. } = &graph.dag.node(id).kind else {
@@ -301,16 +309,16 @@ impl View {
         }
     }
 
-    /// The call whose sampled text an expression is.
+    /// The index of the `generate` call whose `.text` or `.answer` the expression `e` is.
     fn response(&self, graph: &Graph, e: ExprRef) -> Option<usize> {
         let Op::Value(value) = graph.expr(e).op else {
             return None;
         };
         let mut samplers = graph.kinds().filter(|kind| matches!(kind, NodeKind::Generate { .. }));
-        let maker = samplers.find(|kind| {
+        let generate = samplers.find(|kind| {
             [Member::Text, Member::Answer].iter().any(|member| kind.members().contains(&(*member, value)))
         })?;
-        self.call_of(maker.rollout()?)
+        self.call_of(generate.rollout()?)
     }
 
     /// The index of the call that makes a rollout.
@@ -322,7 +330,10 @@ impl View {
 /// The dataset on whose rows a node calls `reward`, if it does.
 fn scored_data(graph: &Graph, node: &Node, reward: RewardId) -> Option<usize> {
     let NodeKind::Reward { reward: called, value, .. } = node.kind else { return None };
-    let rows = graph.origin(*graph.value(value).ty.axes.first().filter(|_| called == reward)?);
+    if called != reward {
+        return None;
+    }
+    let rows = graph.origin(*graph.value(value).ty.axes.first()?);
     graph.loads(node.scope).find(|(_, axis, _)| *axis == rows).map(|(data, ..)| data.0 as usize)
 }
 

@@ -62,7 +62,8 @@ pub fn check(
                 }
 
                 let count = if is_quick {
-                    // As many rows as should fit at the mean length so far, growing at most fivefold.
+                    // Take as many rows as the remaining budget allows at the mean length so far. A mean of few rows is
+                    // unreliable, so start with one row, and grow about fivefold at most.
                     let fit = (QUICK_TOKENS - tokens_seen) * rows_done / (tokens_seen - tokens_before_batch).max(1);
                     fit.clamp(1, 1 + 4 * rows_done)
                 } else {
@@ -76,8 +77,10 @@ pub fn check(
         });
 
         for (i, encoder) in encoders.iter_mut().enumerate() {
+            if encoder.data() != Some(data) {
+                continue;
+            }
             match read {
-                _ if encoder.data() != Some(data) => {}
                 Some(Ok(complete)) => encoder.complete = complete && is_within_budget,
                 // An unreadable file gets no further findings.
                 _ => {
@@ -99,7 +102,7 @@ pub fn check(
         let subject = Subject::Call(encoder.index);
         let has_row_finding =
             findings.iter().any(|finding| finding.code == Code::TokenWithoutEmbedding && finding.place == subject);
-        // A row with such a token is a better message than the vocabulary sizes.
+        // If a row with a token beyond the embedding was reported, drop the general warning about the same problem.
         let mismatches = tokenizer::check_agreement(encoder).into_iter();
         findings.extend(mismatches.filter(|finding| !has_row_finding || finding.code != Code::TokenWithoutEmbedding));
     }

@@ -52,7 +52,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
                 diagnostics.push(*unreadable.with_excerpt(&part, sources));
             }
             Some(Ok(complete)) => {
-                // A prompt and its responses share their images.
+                // The columns of a prompt and of its responses share their images, so report a bad image only once.
                 let mut problems: Vec<Diagnostic> = problems.into_iter().flatten().collect();
                 problems.dedup_by(|next, first| next.code == Code::InvalidImage && next.message == first.message);
                 diagnostics.extend(problems);
@@ -67,7 +67,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
 
     let mut spans = vec![];
     for diagnostic in missing_prompts.into_values() {
-        // Two calls may lack one column.
+        // Two calls may take their prompts from the same column, which is reported once.
         if !spans.contains(&diagnostic.span()) {
             spans.push(diagnostic.span());
             diagnostics.push(diagnostic);

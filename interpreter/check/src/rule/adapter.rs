@@ -1,4 +1,7 @@
-//! D330: how a model with `lora:` starts from a checkpoint that is an adapter; and whether its options fit the model.
+//! Checks of a model with `lora:`.
+//!
+//! If its checkpoint is itself an adapter, the hint D330 says whether training continues that adapter, or merges it
+//! into the base and starts a new one. The `targets:` and `tokens:` must also exist in the model.
 
 use std::path::Path;
 
@@ -17,7 +20,10 @@ use rlhf_hub::{self as hub, unloadable};
 pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
     let name = &model.name;
     let checkpoint = model.kind.checkpoint()?;
-    let lora = model.lora.as_ref().filter(|_| model.init == Init::Checkpoint)?;
+    let lora = model.lora.as_ref()?;
+    if model.init != Init::Checkpoint {
+        return None;
+    }
     let dir = hub::adapter(checkpoint, folder)?;
 
     let (message, help) = match Continuation::of(&dir, lora.rank, &lora.targets) {
@@ -56,7 +62,11 @@ pub fn check_options(model: &Model, config: &Config, folder: &Path) -> rlhf_chec
     config.head = if matches!(model.kind, ModelKind::Scalar { .. }) { HeadKind::Scalar } else { HeadKind::Language };
     Targets(&lora.targets).check(lora.tokens.len(), &config, &model.name)?;
 
-    let checkpoint = model.kind.checkpoint().filter(|_| !lora.tokens.is_empty());
+    if lora.tokens.is_empty() {
+        return Ok(());
+    }
+
+    let checkpoint = model.kind.checkpoint();
     let tokenizer = checkpoint.and_then(|name| Tokenizer::load(&hub::local_tokenizer(name, folder)?).ok());
     let Some(tokenizer) = tokenizer else { return Ok(()) };
     lora.tokens.iter().try_for_each(|token| token_id(token, tokenizer.id_of(token), &config, &model.name).map(drop))

@@ -52,7 +52,10 @@ fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<D
     let NodeKind::Generate { model, sampling, .. } = &node.kind else {
         return None;
     };
-    let checkpoint = graph.head(*model).checkpoint().filter(|_| sampling.replay_routing)?;
+    if !sampling.replay_routing {
+        return None;
+    }
+    let checkpoint = graph.head(*model).checkpoint()?;
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
 
     config.routing.is_none().then(|| {
@@ -67,18 +70,22 @@ fn check_loadable(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnos
         return Some(unloadable::diagnostic(error, span));
     }
 
-    // This comes before missing files: converting a tokenizer does not help a family that does not load.
+    // An unsupported model is reported before missing files, since supplying the files would not help.
     let refusal = hub::local_config(checkpoint, folder).and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
-    refusal.or_else(|| {
-        // A partial checkpoint can be checked; the run reports what is missing.
-        let mut diagnostic = *hub::local_path(checkpoint, span, folder, Parts::Shape)
-            .err()
-            .filter(|_| hub::local_tokenizer(checkpoint, folder).is_none())?;
-        diagnostic.code = Code::NoCheckpoint.into();
-        // An earlier run may still have to make it.
-        diagnostic.level = Level::Warning;
-        Some(diagnostic)
-    })
+    if refusal.is_some() {
+        return refusal;
+    }
+
+    let mut missing = *hub::local_path(checkpoint, span, folder, Parts::Shape).err()?;
+    // A tokenizer is enough for a check. The run reports the other missing files.
+    if hub::local_tokenizer(checkpoint, folder).is_some() {
+        return None;
+    }
+
+    missing.code = Code::NoCheckpoint.into();
+    // This is only a warning, because another run may write the checkpoint before this one starts.
+    missing.level = Level::Warning;
+    Some(missing)
 }
 
 /// The error for a model that asks for a part that its checkpoint does not have.

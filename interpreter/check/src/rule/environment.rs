@@ -1,4 +1,7 @@
-//! D312 of an environment: its methods and their arguments, read from the file without running it.
+//! D312: checks the methods of an environment and their arguments, by parsing its Python file without running it.
+//!
+//! An environment is a tool function, a list of tools, or a class. A class has `reset`, and either `step`, which gets
+//! the text of each turn, or public methods that the model calls as tools.
 //!
 //! Anything that a base class, a decorator or an assignment may change is left to the run.
 
@@ -21,7 +24,7 @@ enum Definition {
 struct Class {
     methods: Vec<Method>,
     /// Whether its source shows all its methods.
-    is_plain: bool,
+    shows_all_methods: bool,
     /// Whether `reward` or `get_reward` occurs in the file.
     names_reward: bool,
 }
@@ -46,14 +49,14 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     ids.filter_map(|(id, env)| check_one(env, graph.reads_reward(id), folder)).collect()
 }
 
-/// Checks one environment. `is_read` tells whether the program reads its rewards.
-fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
+/// Checks one environment. `reads_rewards` tells whether the program reads its rewards.
+fn check_one(env: &Reward, reads_rewards: bool, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Python { file, function, span } = &env.source else {
         return None;
     };
     let definition = definition(env, folder)?;
 
-    let unrewarded = no_reward(&definition).filter(|_| is_read && !env.has_reward_functions());
+    let unrewarded = if reads_rewards && !env.has_reward_functions() { no_reward(&definition) } else { None };
     if let Some((problem, help)) = signature_mismatch(&definition, env).or(unrewarded) {
         let message = format!("`{function}` of `{file}` {problem}");
         return Some(Diagnostic::error(Code::RewardUnresolvable, *span, message).help(help));
@@ -62,7 +65,9 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
     let Definition::Class(class) = definition else {
         return None;
     };
-    if let Some(hidden) = class.hidden_tool().filter(|_| env.options.tools.is_none()) {
+    if let Some(hidden) = class.hidden_tool()
+        && env.options.tools.is_none()
+    {
         let message = format!("`step` of `{function}` gets each turn's whole text, so `{hidden}` is not a tool");
         let help = format!(
             "`tools: [\"step\", \"{hidden}\"]` makes both tools, as in TRL; `tools: []` keeps the current behaviour"
@@ -73,14 +78,14 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
     let message = format!("`{}` gives rewards, and the program reads none", env.name);
     let help = "read them as `.reward` of its rollout";
     let unread = Diagnostic::warning(Code::UnusedReward, env.span, message).help(help);
-    (!is_read && (class.gives_rewards() || env.has_reward_functions())).then_some(unread)
+    (!reads_rewards && (class.gives_rewards() || env.has_reward_functions())).then_some(unread)
 }
 
 /// Whether an environment is sure to have tools.
 pub fn has_tools(env: &Reward, folder: &Path) -> bool {
     definition(env, folder).is_some_and(|definition| match definition {
         Definition::Tools => true,
-        Definition::Class(class) => class.is_plain && class.method("step").is_none() && class.has_actions(),
+        Definition::Class(class) => class.shows_all_methods && class.method("step").is_none() && class.has_actions(),
     })
 }
 
@@ -100,10 +105,10 @@ fn signature_mismatch(definition: &Definition, env: &Reward) -> Option<(String, 
         format!("`def reset(self{listed}):` gets the arguments of `{}` by name, and may take a `seed`", env.name);
     let step_help = "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`".to_string();
 
-    if class.is_plain && class.method("reset").is_none() {
+    if class.shows_all_methods && class.method("reset").is_none() {
         return Some(("has no `reset`".into(), reset_help));
     }
-    if class.is_plain && !class.has_actions() {
+    if class.shows_all_methods && !class.has_actions() {
         return Some(("has no `step`, and no methods that are tools".into(), step_help));
     }
 
@@ -114,8 +119,11 @@ fn signature_mismatch(definition: &Definition, env: &Reward) -> Option<(String, 
             let problem = format!("has a `step` with {required_count} arguments in line {line}");
             return Some((problem, step_help + "; `tools: [\"step\", …]` makes it a tool"));
         }
+        // `step` returns `reply, reward, done`, or the four or five values of Gym and Gymnasium.
         let wrong = method.returns.iter().find(|n| !(3..=5).contains(*n));
-        if let Some(count) = wrong.filter(|_| !method.takes_any) {
+        if let Some(count) = wrong
+            && !method.takes_any
+        {
             let problem = format!("has a `step` that returns {count} values, in line {line}");
             return Some((problem, step_help));
         }
@@ -143,7 +151,7 @@ fn signature_mismatch(definition: &Definition, env: &Reward) -> Option<(String, 
 fn no_reward(definition: &Definition) -> Option<(String, String)> {
     let gives_none = match definition {
         Definition::Tools => true,
-        Definition::Class(class) => class.is_plain && class.method("step").is_none() && !class.names_reward,
+        Definition::Class(class) => class.shows_all_methods && class.method("step").is_none() && !class.names_reward,
     };
     let help = "a class provides one through `get_reward(self)` or an attribute `reward`; name a function over `environments` with `reward:`, or score `.text` in the program";
     gives_none.then(|| ("gives no reward, and the program reads one".into(), help.into()))
@@ -154,7 +162,8 @@ impl Class {
         self.methods.iter().rfind(|method| method.name == name)
     }
 
-    /// A documented public method beside `step` that Gymnasium does not know.
+    /// A method that looks like a tool, but is not offered as one because the class has `step`: it is public, has a
+    /// docstring, and is not a standard method of environments.
     fn hidden_tool(&self) -> Option<&str> {
         self.method("step")?;
         let known = ["step", "reset", "get_reward", "close", "render", "seed"];
@@ -166,6 +175,7 @@ impl Class {
         self.method("get_reward").is_some() || self.method("step").is_some_and(|step| !step.returns.is_empty())
     }
 
+    /// Whether the class has `step` or a tool. `close` counts as a tool only if it requires arguments.
     fn has_actions(&self) -> bool {
         let actions = self.methods.iter().filter(|m| m.name != "close" || !m.required.is_empty());
         let mut names = actions.map(|method| method.name.as_str());
@@ -173,7 +183,8 @@ impl Class {
     }
 }
 
-/// The last definition of an environment's name at the top of its file.
+/// Reads the last top-level definition of an environment's name. `None` if the source does not show what it is, and for
+/// a plain reward, an agent, or an environment that lists its `tools:`.
 fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     let (Some(_), RewardSource::Python { file, function, .. }) = (env.turns, &env.source) else {
         return None;
@@ -199,7 +210,7 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
             };
             Some(Definition::Class(Class {
                 methods: body.iter().filter_map(|node| method(*node, &text)).collect(),
-                is_plain: node.child_by_field_name("superclasses").is_none()
+                shows_all_methods: node.child_by_field_name("superclasses").is_none()
                     && node.parent()?.kind() == "module"
                     && !body.iter().any(may_define_methods),
                 names_reward: rlhf_text::pattern(r"\b(get_)?reward\b").is_match(&text),
@@ -208,12 +219,13 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
         // A function that needs no arguments may be a factory, unless it returns one of Python's own types.
         "function_definition" => {
             let parameters = children(node.child_by_field_name("parameters")?);
-            let is_needed = |p: &Node| {
+            let is_required = |p: &Node| {
                 ["identifier", "typed_parameter"].contains(&p.kind()) && !text[p.byte_range()].starts_with('*')
             };
             let returns = field(node, "return_type", &text).and_then(|ty| ty.split('[').next());
-            let is_plain = matches!(returns, Some("str" | "int" | "float" | "bool" | "list" | "dict" | "None"));
-            (env.options.args.is_none() && (is_plain || parameters.iter().any(is_needed))).then_some(Definition::Tools)
+            let returns_builtin = matches!(returns, Some("str" | "int" | "float" | "bool" | "list" | "dict" | "None"));
+            (env.options.args.is_none() && (returns_builtin || parameters.iter().any(is_required)))
+                .then_some(Definition::Tools)
         }
         _ => (node.child_by_field_name("right")?.kind() == "list").then_some(Definition::Tools),
     }
@@ -222,11 +234,13 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
 fn method(statement: Node, text: &str) -> Option<Method> {
     let node = unwrap_statement(statement);
     let parameters = children(node.child_by_field_name("parameters")?);
+    // A decorator may change the signature, so the parameters of a decorated method are not read.
+    let is_decorated = node != statement;
     let mut method = Method {
         name: field(node, "name", text)?.into(),
         line: node.start_position().row + 1,
-        takes_any: node != statement,
-        has_docstring: node == statement
+        takes_any: is_decorated,
+        has_docstring: !is_decorated
             && node
                 .child_by_field_name("body")?
                 .named_child(0)
@@ -234,7 +248,8 @@ fn method(statement: Node, text: &str) -> Option<Method> {
         ..Method::default()
     };
 
-    for parameter in parameters.iter().filter(|p| node == statement && p.kind() != "comment").skip(1) {
+    // The first parameter is `self`.
+    for parameter in parameters.iter().filter(|p| !is_decorated && p.kind() != "comment").skip(1) {
         match text[parameter.byte_range()].split([':', '=']).next()?.trim() {
             "*" | "/" => {}
             name if name.starts_with('*') => method.takes_any = true,
@@ -247,6 +262,7 @@ fn method(statement: Node, text: &str) -> Option<Method> {
         }
     }
 
+    // Collect the lengths of returned tuples, except in nested functions. A tuple with `*rest` has no known length.
     let mut pending = children(node);
     while let Some(part) = pending.pop() {
         match (part.kind(), part.named_child(0)) {
@@ -254,7 +270,9 @@ fn method(statement: Node, text: &str) -> Option<Method> {
             ("return_statement", Some(values)) if ["expression_list", "tuple"].contains(&values.kind()) => {
                 let kinds: Vec<&str> =
                     children(values).iter().map(Node::kind).filter(|kind| *kind != "comment").collect();
-                method.returns.extend((!kinds.contains(&"list_splat")).then_some(kinds.len()));
+                if !kinds.contains(&"list_splat") {
+                    method.returns.push(kinds.len());
+                }
             }
             _ => pending.extend(children(part)),
         }

@@ -1,4 +1,7 @@
 //! D326, D328 and D329: images against the calls and the models that get them.
+//!
+//! A *call* tokenizes a prompt, and scales its images for the call's model. A *reader* is another model that scores
+//! those tokens, and so gets the images in the same size. An *engine* is an inference server.
 
 use rlhf_data::Row;
 use rlhf_image::ImageLayout;
@@ -44,7 +47,7 @@ impl ImageStats {
             return findings;
         };
 
-        // `check` reports a call that has `images:`.
+        // These images come from inside the row's messages. An explicit `images:` is reported by `check` below.
         if encoder.call.has_engine && !encoder.call.has_images {
             findings.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
         }
@@ -90,12 +93,13 @@ pub fn has_images(graph: &Graph, prompt: ExprRef) -> bool {
         && graph.unfolded(prompt).into_iter().any(|part| graph.expr(part).op == Op::OnText(TextOp::Images))
 }
 
-/// The findings that need no rows: images for an engine, and a block whose models never get the images of its dataset.
+/// The findings that need no rows: an environment's images that are scaled wrongly for a reader, images sent to an
+/// engine, and an image column that no call of the step or evaluation uses.
 pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     for (index, reader) in view.readers.iter().enumerate() {
         let call = &view.calls[reader.call];
-        // The rows do not show an environment's images.
+        // An environment may reply with images. Those are in no row, so `ImageStats` would miss them.
         if !call.has_images
             && graph.declares_images()
             && graph.environment(call.rollout).is_some()

@@ -14,7 +14,7 @@ use crate::finding::{Finding, Subject};
 #[derive(Default)]
 pub struct LengthStats {
     /// The longest prompt, with its row.
-    prompt: Option<(usize, String)>,
+    longest_prompt: Option<(usize, String)>,
     /// M119 of the first prompt that is too long to be tokenised.
     too_long: Option<Finding>,
     rows: usize,
@@ -22,7 +22,7 @@ pub struct LengthStats {
     responses: usize,
     /// Responses longer than the limit.
     truncated: Tally,
-    longest: usize,
+    longest_response: usize,
     /// Prompts without a token.
     empty_prompts: Tally,
     unsupervised: Vec<UnsupervisedRows>,
@@ -35,7 +35,8 @@ pub struct Longest {
     response: usize,
 }
 
-/// For each call, the longest of all calls whose limit is the same param: an advised value must suit them all.
+/// For each call, the longest prompt and response among the calls that share its limit. One param may limit several
+/// calls, such as chosen and rejected, and a value that a message advises must suit them all.
 pub fn longest_by_limit<'c>(calls: impl Iterator<Item = (&'c Encoder<'c>, &'c LengthStats)> + Clone) -> Vec<Longest> {
     let longest = |(encoder, _): (&Encoder, _)| {
         let param = &encoder.call.limit_param;
@@ -43,8 +44,8 @@ pub fn longest_by_limit<'c>(calls: impl Iterator<Item = (&'c Encoder<'c>, &'c Le
             .clone()
             .filter(|(other, _)| other.index == encoder.index || param.is_some() && other.call.limit_param == *param);
         sharing.fold(Longest::default(), |longest, (_, stats)| Longest {
-            prompt: longest.prompt.max(stats.prompt.as_ref().map_or(0, |(length, _)| *length)),
-            response: longest.response.max(stats.longest),
+            prompt: longest.prompt.max(stats.longest_prompt.as_ref().map_or(0, |(length, _)| *length)),
+            response: longest.response.max(stats.longest_response),
         })
     };
     calls.clone().map(longest).collect()
@@ -80,8 +81,8 @@ impl LengthStats {
 
         if let Some(prompt) = &example.prompt {
             let length = prompt.len();
-            if self.prompt.as_ref().is_none_or(|(longest, _)| length >= *longest) {
-                self.prompt = Some((length, encoder.row(row)));
+            if self.longest_prompt.as_ref().is_none_or(|(longest, _)| length >= *longest) {
+                self.longest_prompt = Some((length, encoder.row(row)));
             }
             self.empty_prompts.add_if(prompt.is_empty(), encoder, row);
         }
@@ -90,7 +91,7 @@ impl LengthStats {
             return;
         };
         self.responses += 1;
-        self.longest = self.longest.max(response.ids.len());
+        self.longest_response = self.longest_response.max(response.ids.len());
         self.truncated.add_if(response.ids.len() > encoder.call.limit, encoder, row);
 
         // The template rule reports a misnamed assistant.
@@ -105,6 +106,7 @@ impl LengthStats {
                 self.unsupervised.len() - 1
             });
             let group = &mut self.unsupervised[index];
+            // For `Cause::Truncated`, this keeps the latest position at which an answer begins.
             group.why = group.why.max(why);
             group.rows.add(encoder, row);
         }
@@ -151,12 +153,12 @@ impl LengthStats {
         let positions = encoder.positions?;
         let limit = encoder.call.limit;
         let model = &encoder.call.model;
-        let length = self.prompt.as_ref().map_or(0, |(length, _)| *length);
+        let length = self.longest_prompt.as_ref().map_or(0, |(length, _)| *length);
         if length + limit <= positions {
             return None;
         }
 
-        let prompt = match &self.prompt {
+        let prompt = match &self.longest_prompt {
             Some((_, row)) => format!("prompt of {length} tokens ({row}) + "),
             None => String::new(),
         };
@@ -211,6 +213,7 @@ impl LengthStats {
     }
 }
 
+/// The reason why a response, or one of its messages, gives the loss nothing to learn from.
 fn unsupervised(response: &Response, limit: usize) -> Option<Cause> {
     let chat = match &response.source {
         TextOrChat::Text(text) => return text.trim().is_empty().then_some(Cause::Empty),

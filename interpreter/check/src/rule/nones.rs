@@ -1,4 +1,10 @@
 //! D322: numbers and regex matches that a program parses from its columns, and that are often none.
+//!
+//! A *parse* is an expression over a row that is none if the text does not match, such as `number(answer)`. This rule
+//! evaluates each parse on the rows, and counts those in which it fails.
+//!
+//! The same counting finds a missing parse. In `response.text == answer`, the column is *compared whole*. That counts
+//! as a failure if the cell is a worked solution whose last line has GSM8K's marker, as in `#### 42`.
 
 use rayon::prelude::*;
 use rlhf_data::Row;
@@ -37,10 +43,12 @@ struct NoneCounts {
     first: Option<(String, String)>,
 }
 
-/// The outermost parses of a program that a row determines.
+/// The parses that can be evaluated from a row alone, and the texts that are compared whole. Of nested parses, such as
+/// `number(extract(…))`, only the outermost is listed.
 pub fn parses(graph: &Graph) -> Vec<Parse> {
     let compiler = RowCompiler::new(graph);
     let mut parses: Vec<Parse> = vec![];
+    // In reverse order, an expression comes before its operands.
     let exprs = (0..graph.exprs.len() as u32).rev().map(ExprRef);
     for expr in exprs.filter(|e| may_be_none(graph.expr(*e))) {
         let contains = |outer: &Parse| graph.unfolded(outer.expr).contains(&expr);
@@ -87,6 +95,7 @@ impl Parse {
         let reads = |e: &ExprRef| graph.unfolded(*e).contains(&expr);
         // An `if` or a subset of the rows may be there to handle the nones.
         let guards = |other: &Expr| match other.op {
+            // The parse is in a branch; argument 0 is the condition.
             Op::Select => other.args[1..].iter().any(reads),
             Op::Restrict(_) => !reads(&other.args[1]),
             _ => false,
@@ -106,7 +115,7 @@ impl Parse {
         })
     }
 
-    /// Whether it is none in a row; `None` for a row that no run computes it for.
+    /// Whether the parse fails in a row; `None` if a run filters the row out before it computes the parse.
     fn fails(&self, row: &Row) -> Option<bool> {
         let evaluated = self.value.eval(row);
         let last_line = || evaluated.value.as_ref()?.text()?.lines().last();
@@ -130,7 +139,7 @@ impl Parse {
         }
     }
 
-    /// Warns if it is none in every row or, if unguarded, in one of ten: too many to be chance.
+    /// Warns if the parse fails in every row. If the program does not handle nones, 10 % of the rows suffice.
     fn warning(self, graph: &Graph, path: &str) -> Option<Diagnostic> {
         let NoneCounts { rows, nones, first } = self.counts;
         let is_often = nones == rows || !self.is_guarded && nones * 10 >= rows;

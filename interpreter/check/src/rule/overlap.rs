@@ -121,16 +121,21 @@ impl<'a> Overlap<'a> {
     pub fn findings(self) -> Vec<Diagnostic> {
         let pairs = self.pairs.iter();
         let warnings = pairs.filter_map(|pair| {
-            self.complete[pair.train]?;
-            overlap_warning(self.graph, pair, self.complete[pair.test]?)
+            // Both datasets must have been readable.
+            let (Some(_), Some(is_test_complete)) = (self.complete[pair.train], self.complete[pair.test]) else {
+                return None;
+            };
+            overlap_warning(self.graph, pair, is_test_complete)
         });
         warnings.collect()
     }
 }
 
-/// The columns that both use, if they identify a row: different questions may share an answer, so they must
-/// include all columns of the prompt. If the prompt is unknown, both must use the same columns, more than one,
-/// and one of them a text.
+/// The columns by which rows are compared: those that both `test` and `train` use. `None` if they do not identify a
+/// row.
+///
+/// Different questions may share an answer, so the shared columns must include all columns of the prompts. If the
+/// prompts are unknown, the datasets must use the same two or more columns, including a text.
 fn identifying_columns<'a>(
     graph: &Graph,
     view: &View,
@@ -162,7 +167,7 @@ fn prompt_columns<'v>(view: &'v View, data_use: &DataUse) -> Vec<&'v str> {
     if !prompts.is_empty() {
         prompts
     } else {
-        // A prompt that is not known may read any column.
+        // Only calls with a constant prompt count here. A prompt that is not known before the run may read any column.
         let constant = calls.filter(|call| call.prompt.is_some());
         constant.flat_map(|call| columns_of(call.response.as_ref())).collect()
     }

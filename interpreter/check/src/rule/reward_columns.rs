@@ -17,15 +17,18 @@ pub struct RewardColumns {
     pub gold: Option<String>,
 }
 
-/// Checks every dataset of a reward, and returns the columns of the first; none unless it takes columns by name.
+/// Checks that every dataset on which a reward is called has the columns that its function requires.
+///
+/// Returns the columns of the first dataset, on which the reward is tried. The result is empty if the reward takes no
+/// columns by name, or does not start.
 pub fn find(
     view: &View,
     scoring: &RewardCall,
     workers: &TrialWorkers,
     loader: &mut RowLoader,
 ) -> Result<RewardColumns> {
-    let mut first = RewardColumns::default();
-    let Some(workers) = workers.with_columns() else { return Ok(first) };
+    let mut trial_columns = RewardColumns::default();
+    let Some(workers) = workers.with_columns() else { return Ok(trial_columns) };
     for &data in &scoring.data {
         let mut names = ColumnNames::default();
         loader.for_each_batch(data, "reading", &mut |rows| {
@@ -42,8 +45,8 @@ pub fn find(
         let required = workers.required_columns(&view.data[data].name, &names.all)?;
         if data == scoring.data[0] {
             let gold = required.into_iter().find(|name| GOLD.iter().any(|gold| name.contains(gold))).map(String::from);
-            first = RewardColumns { names, gold };
+            trial_columns = RewardColumns { names, gold };
         }
     }
-    Ok(first)
+    Ok(trial_columns)
 }

@@ -1,4 +1,8 @@
 //! D313: a Python or command reward that is never positive, even for the gold answer.
+//!
+//! The *gold answer* is the correct answer in a row of the data. A *trial* calls the reward on rows with their gold
+//! answers in place of sampled responses, which a working reward should score well. If the data has no gold answers, a
+//! trial at most imports the reward.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
@@ -73,7 +77,7 @@ impl<'a> TrialWorkers<'a> {
 
     /// The workers of a reward that takes columns by name, if they start.
     pub(super) fn with_columns(&self) -> Option<&RewardWorkers> {
-        self.reward.options.columns.then(|| self.get().ok())?
+        if self.reward.options.columns { self.get().ok() } else { None }
     }
 
     fn get(&self) -> Result<&RewardWorkers, EarlyEnd> {
@@ -105,6 +109,7 @@ pub fn check(
         Err(missing) => return Trial::Wrong(Finding::from_diagnostic(*missing, place)),
     };
 
+    // The gold column is an argument in the program, or else one that the Python function takes by name.
     let undeclared = columns.gold.as_deref().zip(scoring.data.first()).map(|(name, data)| (name, name, *data));
     let Some((name, source, data)) = gold(view, scoring, reward).or(undeclared) else {
         return try_import(workers, place);
@@ -124,6 +129,7 @@ pub fn check(
     let read = loader.for_each_batch(data, &activity, &mut |rows| {
         let (rows, arguments) = calls(scoring, reward, rows, source, max_rows - stats.rows);
         for (rows, arguments) in rows.chunks(chunk_size).zip(arguments.chunks(chunk_size)) {
+            // The first `get` imports the reward. The clock starts after that, so that the import does not count.
             if workers.get().is_ok() && start.get_or_insert_with(Instant::now).elapsed() >= timeout {
                 early_end = Some(EarlyEnd::TimedOut("the trial", timeout));
                 return ControlFlow::Break(());
@@ -141,21 +147,25 @@ pub fn check(
     });
 
     match (read, early_end) {
+        // The dataset is missing or unreadable, which other rules report.
         (None | Some(Err(_)), _) => Trial::Sound,
         (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, name, reward),
         (_, Some(EarlyEnd::TimedOut(stage, limit))) if stats.rows == 0 => too_slow(stage, limit, place, reward),
         _ if stats.rows == 0 => try_import(workers, place),
+        // A quick trial ran out of time after some rows.
         (_, Some(_)) if extent != Extent::All => Trial::Inconclusive(stats.incomplete_hint(place, reward, timeout)),
         (_, early_end) => match stats.never_positive(place, name, reward) {
             Some(finding) => Trial::Wrong(finding),
+            // `Wrong` is cached, unlike `Inconclusive`, so the long trial is not repeated.
             None if early_end.is_some() => Trial::Wrong(stats.incomplete_hint(place, reward, timeout)),
             None => Trial::Sound,
         },
     }
 }
 
-/// R403 if a function that takes columns returns something other than a score for a made-up response. This needs no gold answers,
-/// and adds to a `trial` that had none or has failed.
+/// Calls a function that takes columns by name on a made-up response, and reports R403 if the result is no score.
+///
+/// This is done only if `trial` had no gold answers to call the function with, or if a call in it failed.
 pub fn check_result(
     view: &View,
     scoring: &RewardCall,
@@ -237,7 +247,8 @@ struct TrialStats {
     value: Option<f64>,
     /// Whether any score was positive or differed from the first.
     is_informative: bool,
-    /// Whether the function scores one response, so that it may lack a `return` if all results are none.
+    /// Whether the function is called once per response. If such a function always gives `None`, it may lack a
+    /// `return`.
     calls_singly: bool,
 }
 
@@ -430,8 +441,11 @@ fn response(scoring: &RewardCall) -> Option<usize> {
     })
 }
 
-/// The column with the gold answer: an argument that is no part of the prompt, by its name or because it is the
-/// only one. A `target` that is a number, or is passed beside numbers, is a goal to reach, as in Countdown.
+/// Guesses which of the reward's arguments is the column with the gold answer.
+///
+/// Columns of the prompt and identifiers are ruled out. Of the others, one with a name from [`GOLD`] is taken, or else
+/// the only one. A column named `target` counts only if all arguments are texts: otherwise it is a goal to reach, as in
+/// Countdown.
 ///
 /// Returns the column's name in the program, its name in the file, and the index of its dataset.
 fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'a str, &'a str, usize)> {
@@ -456,11 +470,11 @@ fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'
         let name = name.to_lowercase();
         GOLD.iter().any(|g| name.contains(g))
     });
-    let is_plain = reward.params.iter().all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
+    let takes_only_texts = reward.params.iter().all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
     match (named, &candidates[..]) {
         (Some(named), _) => Some(*named),
-        (None, [only]) if !only.0.contains("target") || is_plain => Some(*only),
-        (None, _) if is_plain => candidates.iter().copied().find(|(name, ..)| name.contains("target")),
+        (None, [only]) if !only.0.contains("target") || takes_only_texts => Some(*only),
+        (None, _) if takes_only_texts => candidates.iter().copied().find(|(name, ..)| name.contains("target")),
         _ => None,
     }
 }

@@ -36,7 +36,10 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
     }
 
     let (.., filter) = graph.loads(Scope::Step).find(|(loaded, ..)| loaded.0 as usize == index)?;
-    let span = graph.expr(filter.filter(|_| kept < batch)?).span;
+    if kept >= batch {
+        return None;
+    }
+    let span = graph.expr(filter?).span;
     let message = format!("{kept} of {rows} can meet this condition; a batch has {batch}");
     Some(match kept {
         0 => Diagnostic::error(Code::TooFewRows, span, message).help("relax the condition, or add rows"),

@@ -52,6 +52,7 @@ impl TemplateStats {
         };
 
         match (&example.fault, example.misnamed_assistant(encoder)) {
+            // `rule::images` reports these.
             (Some(EncodeError::Refused(why)), _) if rlhf_image::is_image_error(why) => {}
             (Some(EncodeError::Refused(why)), _) if why.has_code_in(&[Code::TemplateNotAPrefix, Code::TextNotRead]) => {
                 let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
@@ -78,7 +79,8 @@ impl TemplateStats {
 
         for (index, message) in chat.messages.iter().enumerate() {
             let tracks_roles = self.wrong_role.is_none() && self.roles.len() < MAX_ROLES;
-            // A template may leave out the text beside a call.
+            // Check each role at its first message. Messages with tool calls are skipped, since a template may rightly
+            // leave out their text.
             if tracks_roles && message.calls().is_empty() && self.roles.insert(message.role().into()) {
                 self.wrong_role = wrong_role(encoder, row, chat, index);
             }
@@ -235,7 +237,7 @@ fn role_error(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
     Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help)
 }
 
-/// The usual roles, and the words that the template compares with.
+/// The roles that a template knows: the usual ones, and those in its comparisons, such as `role == 'ipython'`.
 pub fn roles(tokens: &Tokenizer) -> BTreeSet<String> {
     let mut known: BTreeSet<String> = ROLES.iter().map(|r| r.to_string()).collect();
     // The pattern is a constant that compiles.
@@ -245,7 +247,8 @@ pub fn roles(tokens: &Tokenizer) -> BTreeSet<String> {
     known
 }
 
-/// Whether a message leaves no trace in the conversation.
+/// Whether the template leaves out message `index`. Replaces the message's content by [`PROBE`], renders the
+/// conversation, and looks for the probe in the result.
 fn drops_message(tokens: &Tokenizer, chat: &Conversation, index: usize) -> bool {
     let mut probed = chat.messages.to_vec();
     probed[index] = probed[index].with("content", PROBE);

@@ -40,8 +40,11 @@ impl SpecialTokenStats {
             ids.push(&response.ids);
             let before = &response.ids[..response.ids.len().saturating_sub(1)];
             let end = before.iter().find(|id| eos.contains(id));
-            // A whole text may be a rendered conversation, in which each turn has its end.
-            if let Some(end) = end.filter(|_| matches!(response.source, TextOrChat::Text(_)) && !example.is_document) {
+            // A conversation rightly has an EOS after each turn, and a document may be a rendered conversation.
+            if let Some(end) = end
+                && matches!(response.source, TextOrChat::Text(_))
+                && !example.is_document
+            {
                 self.inner_eos.add(encoder, row);
                 self.end.get_or_insert(*end);
             }
@@ -126,7 +129,11 @@ pub fn check_agreement(encoder: &Encoder) -> Vec<Finding> {
 
 /// D319: the template ends an answer with a token at which the checkpoint's own settings do not stop.
 fn unlisted_end(encoder: &Encoder) -> Option<Finding> {
-    let end = encoder.tokens.unlisted_end().filter(|_| encoder.call.chat)?;
+    let end = encoder.tokens.unlisted_end()?;
+    if !encoder.call.chat {
+        return None;
+    }
+
     let token = encoder.tokens.text_of(end.id)?;
     let message = format!(
         "`{}`'s template ends an answer with `{token}`, and generation_config.json does not list it",
@@ -140,7 +147,7 @@ fn unlisted_end(encoder: &Encoder) -> Option<Finding> {
     Some(finding.with_level(Level::Hint))
 }
 
-/// D320: tokens without a row of the embedding. Rows without a token are padding.
+/// D320: the tokenizer has more tokens than the embedding has rows. The reverse is fine: embeddings are often padded.
 fn embedding_too_small(encoder: &Encoder) -> Option<Finding> {
     let rows = encoder.embedding?;
     let last = encoder.tokens.last_id()? as usize;

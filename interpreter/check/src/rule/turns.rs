@@ -16,11 +16,15 @@ use crate::view::Call;
 /// The template features that a call needs.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct TemplateNeeds {
+    /// Whether the call's environment has tools.
     tools: bool,
+    /// Whether further messages follow a turn of the model.
     replies: bool,
+    /// The names of the variables passed to the template, such as `enable_thinking`.
     options: Vec<String>,
-    /// Whether the program reads the whole text of sampled responses, and whether it needs their answers.
+    /// Whether the program reads `.text` of sampled responses, which includes their thoughts.
     text: bool,
+    /// Whether responses must be split into thought and answer.
     answers: bool,
 }
 
@@ -28,6 +32,7 @@ impl TemplateNeeds {
     /// The needs of the call that makes `rollout` from `prompt`; `folder` is the program's.
     pub fn of(graph: &Graph, prompt: ExprRef, rollout: RolloutId, folder: &Path) -> TemplateNeeds {
         let env = graph.environment(rollout).map(|env| &graph.rewards[env.0 as usize]);
+        // Each `Options` op wraps a prompt (argument 0) with a JSON object of options (argument 1). Unwrap them all.
         let mut expr = graph.expr(prompt);
         let mut options = vec![];
         while expr.op == Op::OnText(TextOp::Options)
@@ -51,6 +56,7 @@ impl TemplateNeeds {
     }
 }
 
+/// Checks that the chat template supports each of the [`TemplateNeeds`] of a call.
 pub fn check(encoder: &Encoder) -> Vec<Finding> {
     // D310 reports a missing template.
     let Some(template) = encoder.tokens.template() else {
@@ -68,8 +74,11 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
     let mut findings =
         Vec::from_iter(refusal.map(|diagnostic| Finding::from_diagnostic(*diagnostic, Subject::Call(encoder.index))));
 
-    let missing_end = (needs.replies || encoder.has_chat_response()).then(|| encoder.tokens.missing_end()).flatten();
-    findings.extend(missing_end.map(|diagnostic| Finding::from_diagnostic(diagnostic, Subject::Call(encoder.index))));
+    if (needs.replies || encoder.has_chat_response())
+        && let Some(diagnostic) = encoder.tokens.missing_end()
+    {
+        findings.push(Finding::from_diagnostic(diagnostic, Subject::Call(encoder.index)));
+    }
     findings.extend(unmarked_thoughts(encoder));
 
     let words = template.split(|c: char| !c.is_alphanumeric() && c != '_');
