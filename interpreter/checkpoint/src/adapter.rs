@@ -1,6 +1,9 @@
 //! The `adapter_config.json` of a PEFT adapter: its base checkpoint, and how its factors change the base weights.
 //!
 //! Keys, defaults and patterns are those of PEFT's `LoraConfig`.
+//!
+//! The *factors* are LoRA's matrices A and B. A *table* is a matrix with one row per token: the embedding or the LM
+//! head.
 
 use std::path::Path;
 
@@ -234,7 +237,11 @@ impl Adapter {
     }
 
     /// The full name of the parameter that a factor adapts, if `target_parameters` selects it. `module` is the factor's
-    /// name before `.lora_`. PEFT nests the wrappers of one module's parameters, the last parameter outermost.
+    /// name before `.lora_`.
+    ///
+    /// PEFT does not store the parameter's name. It wraps a module once per adapted parameter, the last one outermost,
+    /// so the number of `base_layer` parts identifies the parameter. If both of the experts' parameters are adapted,
+    /// `mlp.experts` means `down_proj`, and `mlp.experts.base_layer` means `gate_up_proj`.
     pub fn parameter(&self, module: &str) -> Option<String> {
         let (wrappers, holder): (Vec<&str>, Vec<&str>) = module.split('.').partition(|part| *part == INNER);
         let holder = holder.join(".");

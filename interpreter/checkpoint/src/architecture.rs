@@ -69,7 +69,7 @@ pub fn is_named(json: &Value) -> bool {
 
 /// A family's classifier class: `LlamaForSequenceClassification` for `LlamaForCausalLM`.
 pub fn classification(family: &Family) -> String {
-    // Without `Text`, the name is that of the class with a vision tower.
+    // `Gemma3ForSequenceClassification` has a vision tower; the decoder alone is `Gemma3TextForSequenceClassification`.
     let text = if family.model_type.ends_with("_text") { "Text" } else { "" };
     format!("{}{text}{CLASSIFICATION}", stem(family.architecture))
 }

@@ -168,7 +168,8 @@ impl Composite {
             }
         }
 
-        // transformers 4 reads this key in `text_config`, 5 at the top level. A stored LM head that differs is loaded anyway.
+        // transformers 4 reads this key in `text_config`, and transformers 5 at the top level, so the weights count as
+        // tied if either says so. That is safe: a stored LM head that differs from the embedding is loaded anyway.
         let tied = "tie_word_embeddings";
         if config.get(tied) != Some(&Value::Bool(true))
             && let Some(value) = outer.get(tied)
@@ -184,6 +185,8 @@ impl Composite {
             }
         }
 
+        // A `model_type` such as `qwen3_vl_text` only repeats the composite's, so the table supplies the family. Any
+        // other value names the family itself.
         let declared = config.get("model_type").and_then(Value::as_str);
         let kind = declared.filter(|kind| kind.trim_end_matches("_text") != self.model_type).unwrap_or(self.family);
         let family = FAMILIES.iter().find(|family| family.model_type == kind);
@@ -200,7 +203,8 @@ impl Composite {
     }
 }
 
-/// Maps a module's name in the decoder's family to its name in transformers and PEFT.
+/// Maps a module's name in a standalone decoder to its name in transformers and PEFT. In Gemma 3 with its vision tower,
+/// `model.layers.0` becomes `model.language_model.layers.0`.
 pub fn module_name(composite: Option<&Composite>, module: &str) -> String {
     match (composite.filter(|class| class.saved == Saved::Whole), module.strip_prefix("model.")) {
         (Some(class), Some(rest)) => format!("model.{}.{rest}", class.decoder_module),

@@ -221,6 +221,7 @@ impl Config {
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields::new(json);
         fields.refuse(family.unsupported)?;
+        // Reject unsupported quantization formats early. The format itself is not needed until weights are loaded.
         Quantization::from_json(json)?;
 
         let sizes = &family.sizes;
@@ -314,7 +315,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Multiplier of the final hidden states, unless it is 1. Scaling them saves a pass over the logits.
+    /// The factor on the final hidden states that implements `logit_divisor`; `None` if there is nothing to scale. The
+    /// LM head is linear, so scaling its input saves a pass over the much larger logits.
     pub fn state_scale(&self) -> Option<f64> {
         (self.head == HeadKind::Language && self.logit_divisor != 1.0).then(|| 1.0 / self.logit_divisor)
     }

@@ -1,4 +1,10 @@
 //! Decides whether a model's `lora:` can continue training its checkpoint's adapter, for both `rlhf check` and the ranks.
+//!
+//! An adapter is continued if the new `lora:` can represent it exactly: the rank is large enough, and every adapted
+//! module is a target. Otherwise it is merged into the base.
+//!
+//! *Factors* are LoRA's matrices A and B. A *table* is the embedding or the LM head; an adapter trains either factors
+//! for it, or the *rows* of a few tokens.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -48,13 +54,16 @@ impl Continuation {
 
         let targets = Targets(targets);
         let is_target = |module: &str| targets.selects(module);
+        // Only an adapter that rlhf has trained records its `lora:`.
         let trained = adapter.training.as_ref();
         let trained_targets = trained.map(|recorded| Targets(&recorded.targets));
         let has_all_targets = targets.has_all_linear()
             || trained_targets
                 .is_some_and(|recorded| !recorded.has_all_linear() && recorded.linears().all(|t| is_target(t)));
 
-        // Other trainers may change tied tables separately, which `lora:` cannot. And a table has rows or factors, never both.
+        // Trained token rows can be continued on two conditions. They must not change tied tables separately, as
+        // another trainer's may. And no further table may become a target, since a table cannot have both rows and
+        // factors.
         let trained_tables = trained_targets.map(Targets::tables).unwrap_or_default();
         let has_all_tables = trained_tables.iter().all(|table| targets.tables().contains(table));
         let keeps_tying = trained.is_some() || adapter.tokens.iter().all(|(module, _)| module.is_none());
@@ -64,14 +73,14 @@ impl Continuation {
         let mut non_target = None;
         for (name, tensor) in header(&dir.join(files::ADAPTER_WEIGHTS))? {
             let name = name.strip_prefix(PREFIX).unwrap_or(&name);
-            if name == "__metadata__"
-                || name.split('.').any(|part| part == SCALAR_HEAD) && !name.contains(".lora_")
-                || COMPOSITES.iter().any(|class| class.is_other(name))
-                || name.ends_with(TOKEN_ROWS) && continues_rows
-            {
+            let is_scalar_head = name.split('.').any(|part| part == SCALAR_HEAD) && !name.contains(".lora_");
+            let is_outside_decoder = COMPOSITES.iter().any(|class| class.is_other(name));
+            let is_continued_rows = name.ends_with(TOKEN_ROWS) && continues_rows;
+            if name == "__metadata__" || is_scalar_head || is_outside_decoder || is_continued_rows {
                 continue;
             }
 
+            // A factor of a table.
             if let Some(recorded) = trained
                 && let Some((module, _)) = name.split_once(".lora_")
                 && Table::named(module).is_some()
@@ -83,11 +92,13 @@ impl Continuation {
                 continue;
             }
 
+            // Any other tensor must be a factor of a linear layer within a decoder layer.
             let is_matrix = tensor["shape"].as_array().is_some_and(|shape| shape.len() == 2);
             let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
             let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));
-            let Some((module, _)) = factor.filter(|_| is_matrix && is_in_layer) else {
-                return merge_because(format!("holds `{name}`"));
+            let module = match factor {
+                Some((module, _)) if is_matrix && is_in_layer => module,
+                _ => return merge_because(format!("holds `{name}`")),
             };
 
             let parameter = adapter.parameter(module);
@@ -99,8 +110,10 @@ impl Continuation {
             }
         }
 
+        if max_rank > rank {
+            return Ok(Continuation::Merged(MergeReason::Rank(max_rank)));
+        }
         Ok(match non_target {
-            _ if max_rank > rank => Continuation::Merged(MergeReason::Rank(max_rank)),
             Some(module) => Continuation::Merged(MergeReason::Target(module)),
             None => Continuation::Continued,
         })
@@ -128,8 +141,11 @@ impl std::fmt::Display for MergeReason {
     }
 }
 
-/// Lists the linear layers behind an adapted module or parameter, as each family that may have them names them.
-/// `*` replaces the expert index, so only a target that selects all experts matches.
+/// The alternative spellings of an adapted module or parameter, each as a list of linear layers.
+///
+/// The model's family is not known here, so the names of all MoE families are tried. For example,
+/// `mlp.experts.gate_up_proj` is `mlp.experts.*.gate_proj` and `mlp.experts.*.up_proj` in Qwen. `*` replaces the expert
+/// index, so only a target that selects all experts matches.
 fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
     let adapted = adapted.strip_suffix(".weight").unwrap_or(adapted);
     let mut spellings = vec![vec![adapted.to_string()]];

@@ -1,6 +1,8 @@
 //! Typed access to the entries of a `config.json`.
 //!
 //! A null entry counts as absent. An entry of the wrong type is an error that names its key and value.
+//!
+//! A [`Ledger`] records which entries were read, so that the user can be told of the settings that had no effect.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -79,7 +81,7 @@ impl<'a> Fields<'a> {
         Fields(&self.0[key], self.1)
     }
 
-    /// Marks an entry as read if it only repeats a number that is known from elsewhere.
+    /// Marks an entry as read if its value is `known`. An entry with another value stays unread, and so is reported.
     pub(crate) fn confirm(&self, key: &str, known: usize) {
         if self.0[key] == known {
             self.get(key);

@@ -1,7 +1,8 @@
 //! The generation settings of a checkpoint, and those of the model that a run saves.
 //!
-//! A run samples as its program says. transformers and vLLM take their defaults from `generation_config.json`, so a saved model
-//! keeps only the settings that are known to leave its distribution alone.
+//! transformers and vLLM take their sampling defaults from `generation_config.json`, whereas a run samples as its
+//! program says. So that the saved model samples as it did in training, it gets the run's sampler and end tokens. Of
+//! the source checkpoint's other settings, it keeps only those that change no probability.
 
 use serde_json::{Map, Value, json};
 
@@ -115,7 +116,7 @@ impl SavedSettings {
         });
         saved.extend(decoding.sampler.into_iter().flat_map(Sampler::entries));
 
-        // In vLLM this is a limit that no request can raise.
+        // vLLM treats `max_new_tokens` as a cap that no request can exceed, so raise it to the run's limit.
         if let Some(limit) = saved.get_mut("max_new_tokens")
             && limit.as_u64().is_some_and(|limit| limit < decoding.max_tokens as u64)
         {
@@ -161,6 +162,7 @@ fn in_model_config(config: &Entries) -> Entries {
 /// Whether a setting has the value that switches it off.
 fn is_neutral(key: &str, value: &Value) -> bool {
     let neutral = if FACTORS.contains(&key) { 1.0 } else { 0.0 };
+    // A token id of 0 is a real token, and does not mean "off".
     is_off(value) || (value.as_f64() == Some(neutral) && !key.ends_with("_id"))
 }
 

@@ -58,7 +58,7 @@ fn of_method(config: Fields) -> Result<Quantization> {
 
 /// Checks that all weights are FP8, and returns their block size where they have one.
 fn compressed_tensors(config: Fields) -> Result<Option<[usize; 2]>> {
-    // Rotations are applied to activations at run time.
+    // Transforms rotate the activations at run time, so dequantizing the weights would not be enough.
     let transforms = config.object("transform_config")?;
     if transforms.is_some_and(|transforms| !transforms.is_empty()) {
         return Err(unsupported("`transform_config`"));

@@ -101,6 +101,7 @@ pub(crate) fn by_layer(
 
     Ok(Ropes {
         kinds: vec![read(&Fields::new(&full))?, read(&Fields::new(&sliding))?],
+        // Index 0 is for full attention, and index 1 for sliding windows.
         of_layer: windows.iter().map(|window| Some(usize::from(window.is_some()))).collect(),
     })
 }
@@ -143,6 +144,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     };
     let options = Fields::new(&nested);
 
+    // Looks in the nested options first, then at the top level of `config.json`.
     let lookup = |keys: &[&str]| -> Result<Option<f64>> {
         for fields in [&options, fields] {
             for key in keys {

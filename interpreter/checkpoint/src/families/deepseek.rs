@@ -169,6 +169,7 @@ impl DescribeBlock for LatentAttention {
         let up = b.column_parallel(&[("self_attn.kv_b_proj", &rows)], self.kv_rank, false);
         let kv = b.op(Op::Linear(up), &[latent], up.outputs);
 
+        // Decoding attends to the cached latents directly (the absorbed form), and needs only these values.
         let absorbed = LatentOp {
             queries: q,
             rope_key: compressed,
@@ -182,6 +183,7 @@ impl DescribeBlock for LatentAttention {
         };
         let attention = AttentionOp { latent: Some(absorbed), ..b.attention() };
 
+        // Training and prefill expand the latents to ordinary heads.
         let local_heads = attention.shape.heads;
         let dim = attention.shape.dim;
         let expand = Function::LatentHeads { heads: local_heads, nope, rope, dim, is_interleaved: self.is_interleaved };
@@ -189,6 +191,7 @@ impl DescribeBlock for LatentAttention {
         let qkv = b.op(expand, &[q, kv, compressed], attention.shape.qkv());
 
         let out = b.op(Op::Attention(attention), &[qkv], attention.shape.queries());
+        // Remove the padding of the values.
         if value < dim {
             let truncate = Function::TruncateHeads { dim, kept: value };
             b.op(Op::Function(truncate, vec![]), &[out], local_heads * value);
@@ -204,7 +207,10 @@ fn yarn_scale(fields: &Fields) -> Result<f64> {
         _ => Fields::new(&fields.0["rope_parameters"]),
     };
     let is_scaled = options.text("rope_type")?.or(options.text("type")?).is_some_and(|kind| kind != "default");
-    let factor = options.positive("factor")?.filter(|_| is_scaled).map_or(1.0, |factor| factor.max(1.0));
+    let factor = match options.positive("factor")? {
+        Some(factor) if is_scaled => factor.max(1.0),
+        _ => 1.0,
+    };
     Ok(0.1 * options.number("mscale_all_dim")?.unwrap_or(0.0) * factor.ln() + 1.0)
 }
 

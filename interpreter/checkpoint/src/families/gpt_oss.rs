@@ -65,6 +65,8 @@ struct SinkAttention;
 impl DescribeBlock for SinkAttention {
     fn describe(&self, b: &mut Builder) -> Output {
         let qkv = b.project_qkv();
+        // Compute ordinary attention, and keep the log-sum-exp of its scores. Rescaling the output by that and the sink
+        // gives the same result as having the sink in the softmax.
         let mut attention = b.attention();
         let width = attention.shape.queries();
         let lse = b.value(attention.shape.heads);

@@ -21,6 +21,7 @@ impl Builder<'_> {
         let query_width = if self.is_gated() { 2 * dim } else { dim };
         let q = self.sharded(config.heads, query_width);
 
+        // With more ranks than KV heads, this many ranks hold a copy of each KV head.
         let replicas = (self.shard.tp.count / config.kv_heads).max(1);
         let kv = Split {
             total: config.kv_heads * dim,
@@ -32,6 +33,7 @@ impl Builder<'_> {
             is_primary: self.shard.tp.index.is_multiple_of(replicas),
         };
 
+        // The checkpoint stores Q, K and V as three modules or as one. Pair each module's name with its sections.
         let sections = [q, kv.clone(), kv];
         let previous_form = self.form;
         let modules = match config.family.names.qkv {

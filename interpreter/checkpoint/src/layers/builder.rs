@@ -1,4 +1,7 @@
 //! Builds a layer's description. Parameters enter the flat buffer in the order in which they are declared here.
+//!
+//! A *value* is an activation that ops read or write. A *section* is a group of output features that is sharded on its
+//! own: a fused QKV projection has three, so that each rank gets a part of the queries, of the keys and of the values.
 
 use std::ops::Range;
 
@@ -28,9 +31,12 @@ pub(crate) struct Builder<'a> {
 /// A dimension of a tensor, or a section of one, with this rank's part of it.
 #[derive(Clone, Debug)]
 pub(crate) struct Split {
+    /// The unsharded size.
     pub total: usize,
+    /// The indices that this rank holds.
     pub local: Range<usize>,
     pub replication: Replication,
+    /// Whether this is the one replica that counts for gradient norms and for saving.
     pub is_primary: bool,
 }
 

@@ -13,8 +13,11 @@ pub(super) fn describe(b: &mut Builder, unsharded: &Delta, names: &DeltaNames) -
     let keys = b.sharded(unsharded.key_heads, unsharded.key_dim);
     let values = b.sharded(unsharded.heads, unsharded.value_dim);
     let heads = b.sharded(unsharded.heads, 1);
+    // The convolution runs over queries, keys and values. Queries have the shape of keys.
     let channels = [keys.clone(), keys, values.clone()];
 
+    // The outputs of the four input projections: those channels, the output gate, and each head's write strength and
+    // decay.
     let sections = [&channels[..], from_ref(&values), from_ref(&heads), from_ref(&heads)];
     let modules: Vec<_> = names.inputs.into_iter().zip(sections).collect();
     let projected = b.project(INPUT, &modules, false);

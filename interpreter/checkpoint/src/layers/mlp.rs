@@ -15,6 +15,7 @@ pub(super) fn dense(b: &mut Builder) -> Output {
 pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Output {
     let projections = MlpNames::Gated(names.projections);
     let mut moe = b.moe(routing, names.router, false, |b, shard, local| {
+        // Declare the MLP of one expert, then repeat its two weights for all experts of this rank.
         let experts = mlp(b, &projections, "", shard, routing.width, false);
         for (linear, (name, _)) in [experts.up, experts.down].iter().zip(STACKED) {
             let stack = ExpertStack {
@@ -40,7 +41,8 @@ pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Ou
 }
 
 impl Builder<'_> {
-    /// Declares an MoE's router. `experts` declares the local experts, given the shard of their width and their numbers.
+    /// Declares an MoE without a shared expert: first the router, then the routed experts, through the callback
+    /// `experts`. The callback gets this rank's shard of each expert's width, and the range of experts on this rank.
     pub fn moe(
         &mut self,
         routing: &Routing,
@@ -68,6 +70,8 @@ fn mlp(b: &mut Builder, names: &MlpNames, prefix: &str, shard: ShardIndex, width
     let features = Split::of(shard, width, 1);
     let fused = [features.clone(), features.clone()];
     let single = std::slice::from_ref(&features);
+    // Gate and up are computed as one linear layer. List the stored modules that it fuses, each with its output
+    // features.
     let (up, down) = match *names {
         MlpNames::Gated([gate, up, down]) => (vec![(gate, single), (up, single)], down),
         MlpNames::FusedGated([gate_up, down]) => (vec![(gate_up, &fused[..])], down),

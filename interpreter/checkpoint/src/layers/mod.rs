@@ -116,14 +116,15 @@ impl Layer {
     /// One unsharded layer of each size that the model has, with the number of such layers.
     pub fn distinct(config: &Config) -> Vec<(Layer, usize)> {
         // A layer's size depends on two choices: attention or DeltaNet, and dense or MoE.
-        let mut kinds: [Option<(Layer, usize)>; 4] = Default::default();
+        let mut kinds: [[Option<(Layer, usize)>; 2]; 2] = Default::default();
         for index in 0..config.layers {
-            let kind = 2 * usize::from(config.delta(index).is_some()) + usize::from(config.experts(index).is_some());
+            let is_delta = config.delta(index).is_some();
+            let is_moe = config.experts(index).is_some();
             let first = || (Layer::of(config, &ModelShard::WHOLE, index), 0);
-            let (_, count) = kinds[kind].get_or_insert_with(first);
+            let (_, count) = kinds[usize::from(is_delta)][usize::from(is_moe)].get_or_insert_with(first);
             *count += 1;
         }
-        kinds.into_iter().flatten().collect()
+        kinds.into_iter().flatten().flatten().collect()
     }
 
     /// The short names of the linear layers that LoRA can adapt, such as `q_proj`, in the order of the model.
@@ -131,6 +132,7 @@ impl Layer {
         let mut names: Vec<String> = vec![];
         let params = Layer::distinct(config).into_iter().flat_map(|(layer, _)| layer.params);
         for part in params.filter(|param| param.role == Role::Linear).flat_map(|param| param.parts) {
+            // The `q_proj` of `self_attn.q_proj.weight`.
             let last = part.name.rsplit('.').nth(1).unwrap_or_default();
             if !names.iter().any(|name| name == last) {
                 names.push(last.into());
@@ -165,7 +167,8 @@ impl Block {
         })
     }
 
-    /// The ops that decoding executes as training does. Absorbed MLA replaces those after its latent.
+    /// The ops that decoding executes unchanged. That is all of them, except with MLA: decoding then stops once the
+    /// latent is computed, and continues as [`LatentOp`] describes.
     pub fn decoding_ops(&self) -> impl Iterator<Item = &Node> {
         let last = self.latent_attention().map_or(self.result(), |(_, op)| op.latent);
         self.ops.iter().filter(move |node| node.output <= last)

@@ -40,9 +40,9 @@ impl TowerFamily {
 
         // 2-D RoPE rotates pairs along two axes, so it needs a head dimension that is a multiple of 4.
         let head_multiple = if tower.theta.is_some() { 4 } else { 1 };
-        if !tower.hidden.is_multiple_of(tower.heads * head_multiple)
-            || tower.tile.is_some_and(|tile| !(tile / tower.patch).is_multiple_of(tower.merge))
-        {
+        let heads_fit = tower.hidden.is_multiple_of(tower.heads * head_multiple);
+        let tokens_fill_tile = tower.tile.is_none_or(|tile| (tile / tower.patch).is_multiple_of(tower.merge));
+        if !heads_fit || !tokens_fill_tile {
             return Err(Error::new("the sizes in `vision_config` do not divide each other"));
         }
 
@@ -50,7 +50,10 @@ impl TowerFamily {
         Ok(Tower { rope_axes, ..tower })
     }
 
-    /// The M-RoPE coordinate of each frequency. Qwen2.5-VL has one section per coordinate; later Qwens interleave them.
+    /// For each RoPE frequency of the decoder, the coordinate that it encodes in multimodal RoPE (M-RoPE).
+    ///
+    /// `mrope_section` counts the frequencies of time (T), row (R) and column (C). Qwen2.5-VL orders them as
+    /// `TT…RR…CC…`. Later Qwens interleave them as `TRCTRC…`, and give the remaining ones to time.
     fn rope_axes(self, text: &Value, decoder: &Config) -> Result<Vec<RopeAxis>> {
         let default = match self {
             TowerFamily::Idefics3 => return Ok(vec![]),

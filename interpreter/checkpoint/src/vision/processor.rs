@@ -79,7 +79,8 @@ pub enum Filter {
 }
 
 impl Processor {
-    /// The files of a folder that may have the settings, each with their JSON pointer. transformers 5 nests them in the first.
+    /// The files in `dir` that may hold the settings, each with the JSON pointer to them. transformers 5 stores them
+    /// under `image_processor` in `processor_config.json`; `preprocessor_config.json` has them at its top level.
     pub fn files(dir: &Path) -> impl Iterator<Item = (PathBuf, &'static str)> {
         let paths = files::PROCESSOR.map(|name| dir.join(name));
         paths.into_iter().zip(["/image_processor", ""]).filter(|(path, _)| path.is_file())
@@ -90,7 +91,7 @@ impl Processor {
         Ok(Processor::load_with_unread(folders, tower)?.0)
     }
 
-    /// [`Processor::load`] with the settings that have no effect on it, as `key: value`.
+    /// Like [`Processor::load`], and also returns the settings that were ignored, each as `key: value`.
     pub fn load_with_unread(folders: &[&Path], tower: &Tower) -> Result<(Processor, Vec<String>)> {
         let mut unread = vec![];
         for (path, pointer) in folders.iter().flat_map(|dir| Processor::files(dir)) {
@@ -136,6 +137,7 @@ impl Processor {
                 std: CLIP_STD,
             },
         };
+        // The numbers are Pillow's codes for its filters.
         let filter = match fields.number("resample")? {
             None => defaults.filter,
             Some(1.0) => Filter::Lanczos,
@@ -154,6 +156,7 @@ impl Processor {
         } else {
             [[0.0; 3], [1.0; 3]]
         };
+        // Fold the rescaling into the statistics, so that they apply to raw pixel values.
         let [mean, std] = statistics.map(|channels| channels.map(|x| x / scale));
         Ok(Processor { filter, mean, std, ..defaults })
     }
