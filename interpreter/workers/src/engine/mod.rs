@@ -57,7 +57,7 @@ impl Server {
             })
         };
 
-        // Only a variable that the program names has to be set.
+        // The variable with the admin key must be set if `admin:` names it. The default variable is optional.
         let admin =
             declared.admin_variable().filter(|name| declared.admin.is_some() || std::env::var_os(name).is_some());
         let mut server = Server {
@@ -88,7 +88,8 @@ impl Server {
         ];
         server.context = limits.into_iter().flatten().min().map_or(usize::MAX, |tokens| tokens.max(2) as usize);
 
-        // Resuming changes nothing on a running server, and needs the same rights as loading weights.
+        // Test the admin key now. Resuming needs the same rights as loading weights, and changes nothing on a running
+        // server.
         server.request(|| server.command(resume_route, json!({})))?;
         server.label()?;
         Ok(server)
@@ -121,7 +122,11 @@ impl Server {
     fn retried<T>(&self, request: impl Fn() -> std::result::Result<T, Failure>) -> std::result::Result<T, Failure> {
         let mut tries = 0;
         loop {
-            let failure = match request().inspect(|_| self.outage.end()) {
+            let result = request();
+            if result.is_ok() {
+                self.outage.end();
+            }
+            let failure = match result {
                 Err(failure) if !is_cancelled() && !is_stopping() => failure,
                 result => return result,
             };
@@ -131,7 +136,9 @@ impl Server {
                 cause => cause,
             };
             let now = Instant::now();
-            tries += u32::from(cause == Cause::Transient);
+            if cause == Cause::Transient {
+                tries += 1;
+            }
             let next = match cause {
                 Cause::Unavailable => self.outage.next_try(now, &failure.what, failure.retry_after),
                 Cause::Transient if tries < TRIES => Ok(now + self.outage.pause(tries - 1)),

@@ -1,4 +1,7 @@
 //! Sampling requests, in token ids, and the check of each response's weight version.
+//!
+//! Each version of the weights is loaded under a *label*, which the server repeats in every response. Another label
+//! means that the response was sampled from the wrong weights, for example because the server has restarted.
 
 use rlhf_base::Result;
 use rlhf_graph::EngineKind;
@@ -72,7 +75,8 @@ impl Server {
         let reply = match reply {
             Ok(Some(reply)) => reply,
             Ok(None) => return Ok(None),
-            // A restarted server has its base weights again before it has the adapter.
+            // After a restart the label may match again while the adapter is still missing, so that the server refuses
+            // the request.
             Err(failure) if failure.cause == Cause::Refused && may_have_restarted() => {
                 return Ok(None);
             }
@@ -172,8 +176,12 @@ impl Server {
                 let choice = &reply["choices"][0];
                 let ids = choice["token_ids"].as_array()?;
                 let logp = choice["logprobs"]["token_logprobs"].as_array()?;
-                (ids.len() == logp.len()).then(|| ids.iter().zip(logp).collect())?
+                if ids.len() != logp.len() {
+                    return None;
+                }
+                ids.iter().zip(logp).collect()
             }
+            // An entry begins with the log-probability, followed by the token id.
             EngineKind::Sglang => reply["meta_info"]["output_token_logprobs"]
                 .as_array()?
                 .iter()

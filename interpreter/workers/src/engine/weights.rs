@@ -63,7 +63,10 @@ impl Server {
         })
     }
 
-    /// Replaces the adapters of this run and of earlier ones by that in `folder`. The inner error is the server's refusal.
+    /// Unloads all adapters that rlhf has loaded, in this run or an earlier one, and loads the adapter in `folder`.
+    ///
+    /// Returns `Ok(Err(_))` if the server rejects the adapter, as one without LoRA support does, and `Err(_)` for any
+    /// other failure.
     pub fn load_adapter(&self, folder: &Path, name: &str) -> Result<Result<()>> {
         let (load, unload) = match self.kind {
             EngineKind::Vllm => ("/v1/load_lora_adapter", "/v1/unload_lora_adapter"),
@@ -135,6 +138,7 @@ impl Server {
     /// Runs `change` while vLLM is paused, which also flushes its prefix cache.
     fn paused(&self, change: impl FnOnce() -> std::result::Result<(), Failure>) -> std::result::Result<(), Failure> {
         self.command("/pause", json!({}))?;
+        // Resume even if the change has failed.
         change().and(self.command("/resume", json!({})))
     }
 }

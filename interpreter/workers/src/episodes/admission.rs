@@ -1,4 +1,8 @@
-//! Limits an environment's workers to as many as the machine has had room for.
+//! Limits the number of an environment's worker processes, once the machine has run out of resources for them.
+//!
+//! Each open episode has a numbered *slot*, which needs a worker. At first there is no limit. When processes, files or
+//! memory run out, the limit drops below the current number of workers, and further slots wait. It grows again while no
+//! such failure occurs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -32,8 +36,11 @@ impl Admission {
         }
 
         self.shrunk_at = Some(Instant::now());
+        // Count the worker that has just failed, which is no longer in `live`.
         let workers = (self.live.len() + 1).min(self.limit.unwrap_or(usize::MAX));
-        self.limit.replace((workers * 3 / 4).max(1)).is_none()
+        let was_unlimited = self.limit.is_none();
+        self.limit = Some((workers * 3 / 4).max(1));
+        was_unlimited
     }
 
     pub fn end_batch(&mut self) {

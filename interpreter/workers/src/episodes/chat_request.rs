@@ -7,11 +7,11 @@ use serde_json::{Map, Value as Json};
 /// An agent's request, validated and matched against its earlier ones.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChatRequest {
-    /// The request's `model`.
+    /// The request's `model` field, which names the role that is to answer.
     pub role: String,
-    /// The turn, from 0, whose request and answer it begins with.
+    /// The index of an earlier turn, if this request's messages begin with that turn's messages and its answer.
     pub continues: Option<usize>,
-    /// The messages after that answer, or all.
+    /// The messages that follow the continued turn; all messages if no turn is continued.
     pub messages: Vec<Message>,
     /// The variables of the chat template, `tools` among them.
     pub variables: Map<String, Json>,
@@ -19,7 +19,7 @@ pub struct ChatRequest {
     pub calls_tools: bool,
     pub max_tokens: Option<usize>,
     pub stop: Vec<String>,
-    /// The fields that are neither followed nor known to be harmless.
+    /// The request's fields that rlhf ignores, although they might have changed the answer.
     pub ignored: Map<String, Json>,
     /// Present if its prompt does not open a new turn.
     pub prompt_end: Option<PromptEnd>,

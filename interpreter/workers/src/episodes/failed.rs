@@ -1,4 +1,7 @@
 //! The consequence of an episode's failure: a new start, the reward of `otherwise`, or the end of the run.
+//!
+//! An episode is *lost* if a request should be retried, but the episode's state cannot be restored for that. Only lost
+//! episodes start again. `otherwise:` is the reward that the program declares for a failed episode.
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
@@ -45,10 +48,13 @@ impl EpisodeFailure {
 }
 
 impl Environment {
-    /// Whether an episode that failed at `place` starts again, after so many `restarts`. R406 if they are too many, and the
-    /// cause is not the response.
+    /// Decides whether a failed episode starts again, and queues a warning if so. `place` names it for messages, and
+    /// `restarts` counts its earlier restarts.
+    ///
+    /// After `MAX_RESTARTS`, a failure that the response may have caused is left to `otherwise`. Any other is R406.
     pub fn try_restart(&mut self, place: &str, failed: &EpisodeFailure, restarts: u32) -> Result<bool> {
-        if !failed.is_lost || failed.cause() <= Cause::Transient && restarts >= MAX_RESTARTS {
+        let may_blame_response = failed.cause() <= Cause::Transient;
+        if !failed.is_lost || may_blame_response && restarts >= MAX_RESTARTS {
             return Ok(false);
         }
         if restarts >= MAX_RESTARTS {
@@ -88,7 +94,7 @@ impl Environment {
         };
 
         let never_succeeded =
-            self.counts.without_success().filter(|_| self.has_state && first.cause() != Cause::Unasked);
+            if self.has_state && first.cause() != Cause::Unasked { self.counts.without_success() } else { None };
         let extent = match never_succeeded {
             Some(count) => Some(format!("all {count} episodes so far")),
             None => self.counts.long_streak().map(|count| format!("all episodes of {count} batches in a row")),

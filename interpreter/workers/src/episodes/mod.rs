@@ -1,4 +1,11 @@
 //! Environments: the user's tools, classes and servers, with one worker process per open episode.
+//!
+//! An *episode* is one interaction of the model with an environment, from `reset` to its final reward. While it is open
+//! it occupies a numbered *slot*. The *supervisor* is a Python process that keeps a worker for each slot, and passes
+//! requests on to it. Callers [submit](Environment::submit) requests and [poll](Environment::poll) for their results.
+//!
+//! An episode that has lost its worker is *replayed*: a new worker gets its logged requests again. The *probe* is an
+//! earlier, successful episode, which is replayed to test whether the environment still works.
 
 mod admission;
 mod chat_request;
@@ -102,9 +109,10 @@ pub struct Environment {
     program_folder: PathBuf,
     python: Python,
     slots: Vec<Option<Slot>>,
-    /// The slots with a request in flight, and those whose request is delayed until a time.
+    /// The slots whose worker has not answered its request yet.
     in_flight: BTreeSet<usize>,
-    paused: BTreeMap<usize, Instant>,
+    /// The slots whose next request is delayed, each with the time to send it.
+    delayed: BTreeMap<usize, Instant>,
     /// The latest successful episode, replayed as a probe.
     probe: Option<Arc<EpisodeLog>>,
     /// Keeps the images of the probe's requests from expiring.
@@ -136,7 +144,7 @@ impl Environment {
             python: python.clone(),
             slots: vec![],
             in_flight: BTreeSet::new(),
-            paused: BTreeMap::new(),
+            delayed: BTreeMap::new(),
             probe: None,
             probe_images: vec![],
             outage: outage(declared),
@@ -162,7 +170,7 @@ impl Environment {
 
     /// The requests of an open episode with their results.
     pub fn log(&self, episode: usize) -> EpisodeLog {
-        let slot = self.slot(Some(episode)).and_then(|slot| self.slots[slot].as_ref());
+        let slot = self.slot_of(episode).and_then(|slot| self.slots[slot].as_ref());
         slot.map_or(vec![], |slot| slot.played.clone())
     }
 
@@ -175,7 +183,7 @@ impl Environment {
 
     /// Tells an agent's server that its request will be answered, so that it can keep the client waiting.
     pub fn accept(&mut self, episode: usize) {
-        self.supervisor.send(&json!({ "slot": self.slot(Some(episode)), "do": "hold" }));
+        self.supervisor.send(&json!({ "slot": self.slot_of(episode), "do": "hold" }));
     }
 
     /// Takes the causes for which an open episode was replayed.
@@ -189,9 +197,9 @@ impl Environment {
         self.slots[slot].get_or_insert_with(|| Slot::restored(episode, log)).is_suspended = false;
     }
 
-    /// Frees the slot of a finished episode.
+    /// Frees the slot of a finished episode. If the episode got beyond `reset` and did not fail, it becomes the probe.
     pub fn release(&mut self, episode: usize) {
-        let released = self.slot(Some(episode)).and_then(|slot| self.slots[slot].take());
+        let released = self.slot_of(episode).and_then(|slot| self.slots[slot].take());
         if let Some(slot) = released.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
             let images = slot.played.iter().flat_map(|(request, _)| reference::images_in(request));
             self.probe_images = images.flat_map(store::get).collect();
@@ -206,8 +214,8 @@ impl Environment {
         let start = Instant::now();
         loop {
             let now = Instant::now();
-            while let Some((&slot, _)) = self.paused.iter().find(|(_, time)| **time <= now) {
-                self.paused.remove(&slot);
+            while let Some((&slot, _)) = self.delayed.iter().find(|(_, time)| **time <= now) {
+                self.delayed.remove(&slot);
                 self.send(slot);
             }
             self.admit();
@@ -216,13 +224,13 @@ impl Environment {
             }
 
             // A wait that has its own time limit counts as progress for the watchdog.
-            if !self.paused.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
+            if !self.delayed.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
                 advance();
             }
             let remaining = if results.is_empty() { within.saturating_sub(now - start) } else { Duration::ZERO };
-            let pauses = self.paused.values().map(|time| *time - now);
+            let pauses = self.delayed.values().map(|time| *time - now);
             let received = self.supervisor.receive(pauses.fold(remaining.min(PULSE), Duration::min));
-            if is_cancelled() || is_stopping() && (received.is_err() || !self.paused.is_empty()) {
+            if is_cancelled() || is_stopping() && (received.is_err() || !self.delayed.is_empty()) {
                 return Err(interrupted(&self.declared));
             }
 
@@ -244,6 +252,7 @@ impl Environment {
                     results.extend(self.on_reply(reply.slot, result)?);
                 }
                 Err(failure) => {
+                    // The supervisor has died, and all its workers with it.
                     for slot in self.in_flight.clone() {
                         results.extend(self.on_reply(slot, Err(failure.clone()))?);
                     }
@@ -257,18 +266,19 @@ impl Environment {
 
     /// The slot of an open episode, or a free slot for a new one.
     fn claim(&mut self, episode: usize) -> usize {
-        let slot = self.slot(Some(episode)).or(self.slot(None)).unwrap_or(self.slots.len());
+        let first_free = self.slots.iter().position(Option::is_none);
+        let slot = self.slot_of(episode).or(first_free).unwrap_or(self.slots.len());
         self.slots.resize_with(self.slots.len().max(slot + 1), || None);
         slot
     }
 
-    /// The slot of an episode, or the first free one.
-    fn slot(&self, episode: Option<usize>) -> Option<usize> {
-        self.slots.iter().position(|slot| slot.as_ref().map(|slot| slot.episode) == episode)
+    /// The slot of an open episode.
+    fn slot_of(&self, episode: usize) -> Option<usize> {
+        self.slots.iter().position(|slot| slot.as_ref().is_some_and(|slot| slot.episode == episode))
     }
 
     fn open_slot(&mut self, episode: usize) -> Option<&mut Slot> {
-        self.slot(Some(episode)).and_then(|slot| self.slots[slot].as_mut())
+        self.slot_of(episode).and_then(|slot| self.slots[slot].as_mut())
     }
 
     /// Gives workers to the slots that wait for one. At the limit, idle workers make room, and then those of paused episodes.
@@ -280,6 +290,7 @@ impl Environment {
                 continue;
             }
 
+            // Retire the worker of a free slot, or else that of the suspended episode with the least to replay.
             let spare =
                 self.admission.live.iter().filter(|at| self.slots[**at].as_ref().is_none_or(|slot| slot.is_suspended));
             let Some(&retired) = spare.min_by_key(|at| self.slots[**at].as_ref().map(|slot| slot.played.len())) else {
@@ -302,7 +313,9 @@ impl Environment {
         let Some(mut message) = self.slots[slot].as_mut().map(|slot| slot.request(&self.outage)) else {
             return;
         };
-        if let Some(text) = message.get_mut("text").filter(|_| self.declared.reads_answers()) {
+        if self.declared.reads_answers()
+            && let Some(text) = message.get_mut("text")
+        {
             keep_answer(text);
         }
 
@@ -317,7 +330,8 @@ impl Environment {
         index: usize,
         reply: std::result::Result<StepResult, Failure>,
     ) -> Result<Option<EpisodeResult>> {
-        // A server that other clients fill is waited for; one that this run fills alone would never recover.
+        // Waiting helps if other clients fill a server. It does not if this run alone needs more sessions than the
+        // server allows.
         let max_sessions = reply.as_ref().err().and_then(|f| f.max_sessions);
         if let Some(limit) = max_sessions.filter(|limit| *limit < self.slots.len()) {
             let name = &self.declared.name;
@@ -328,7 +342,10 @@ impl Environment {
         }
 
         let was_asked = self.in_flight.remove(&index);
-        let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
+        if !was_asked {
+            return Ok(None);
+        }
+        let Some(Some(slot)) = self.slots.get_mut(index) else {
             return Ok(None);
         };
         if reply.is_err() && is_stopping() {
@@ -350,7 +367,7 @@ impl Environment {
             }
             if failure.cause == Cause::Exhausted && !self.admission.live.is_empty() {
                 slot.make_room();
-                self.paused.insert(index, Instant::now() + admission::BACKOFF);
+                self.delayed.insert(index, Instant::now() + admission::BACKOFF);
                 return Ok(None);
             }
         }
@@ -358,7 +375,7 @@ impl Environment {
         Ok(match slot.on_reply(reply, self.probe.as_ref(), &self.outage)? {
             Action::Done(result) => Some((slot.episode, result)),
             Action::Send(time) => {
-                self.paused.insert(index, time);
+                self.delayed.insert(index, time);
                 None
             }
         })

@@ -1,8 +1,13 @@
 //! Records an episode's requests, to replay it after an outage or in a resumed run.
 //!
-//! After a failure the slot first replays the probe, an earlier successful episode. If that succeeds again, the failure is the
-//! episode's own. If not, the slot waits, replays the episode up to the failed request, and retries that request.
-//! An episode whose replay differs is lost, and its caller starts it again.
+//! A [`Slot`] is the state machine of one open episode. When a request fails for an unclear reason, the slot runs the
+//! *probe*: the requests of an earlier, successful episode.
+//!
+//! * If the probe succeeds, the environment works, and the failure counts against this episode.
+//! * If the probe fails, there is an *outage*, and the slot repeats the probe until it succeeds.
+//!
+//! Before a retry, the slot *replays* the episode's earlier requests to restore its state. If their results differ from
+//! the log, the episode is *lost*, and the caller starts it again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,14 +41,17 @@ pub(super) struct Slot {
     /// The episode's pending request.
     request: Json,
     phase: Phase,
-    /// The pending request's last failure, its counted attempts, and its outage pauses, which do not count.
+    /// The pending request's last failure.
     failure: Option<Failure>,
+    /// The failed attempts at the pending request that count against the episode.
     tries: u32,
+    /// The waits for an outage during the pending request.
     pauses: u32,
 }
 
 /// The request that a slot's worker has, or gets next.
 enum Phase {
+    /// The episode's pending request.
     Live,
     /// A request of the probe, by its index.
     Probe(Arc<EpisodeLog>, usize),
@@ -91,7 +99,8 @@ impl Slot {
         self.failure = None;
         self.tries = 0;
         self.pauses = 0;
-        if std::mem::take(&mut self.is_restored) {
+        if self.is_restored {
+            self.is_restored = false;
             self.replay_from(0);
         }
     }
@@ -141,9 +150,7 @@ impl Slot {
                 self.failure = Some(Failure { cause: Cause::Diverged, ..failure });
                 Ok(self.lose())
             }
-            (Phase::Replay(_), Err(failure))
-                if failure.cause < Cause::Transient && self.retried.last() >= Some(&Cause::Transient) =>
-            {
+            (Phase::Replay(_), Err(failure)) if failure.cause < Cause::Transient && self.had_external_failure() => {
                 Ok(self.lose())
             }
             (Phase::Replay(_), Err(failure)) if failure.cause == Cause::Transient => {
@@ -171,6 +178,7 @@ impl Slot {
                 self.wait(&failure, outage)
             }
 
+            // The pending request has failed, or a replay has in a way that is not handled above.
             (_, Err(failure)) => {
                 self.failure = Some(failure.clone());
                 if failure.cause >= Cause::Transient {
@@ -200,6 +208,12 @@ impl Slot {
         self.replay_from(0);
     }
 
+    /// Whether the episode was retried for a cause that need not be the response's fault.
+    fn had_external_failure(&self) -> bool {
+        self.retried.last() >= Some(&Cause::Transient)
+    }
+
+    /// Continues the replay at request `at` of the log. Does nothing at the log's end, or without a state to restore.
     fn replay_from(&mut self, at: usize) {
         if self.has_state && at < self.played.len() {
             self.phase = Phase::Replay(at);
@@ -219,6 +233,7 @@ impl Slot {
             Some(Cause::Transient) => outage.max_tries(TRIES),
             Some(Cause::Undelivered) if self.tries >= TRIES => return self.lose(),
             Some(Cause::Undelivered) => TRIES,
+            // The failure may have been part of an outage, so allow one retry.
             _ if self.pauses > 0 => 2,
             _ => 1,
         };
@@ -235,7 +250,8 @@ impl Slot {
         Action::Send(Instant::now() + outage.pause((self.tries - 1).min(TRIES)))
     }
 
-    /// Gives up an episode whose state cannot be restored. One probe failure may be chance; more are an outage.
+    /// Gives up an episode whose state cannot be restored. If the slot had to wait several times, the failure is
+    /// attributed to an outage, so that it cannot become a reward.
     fn lose(&mut self) -> Action {
         let diverged = || Failure::new(Cause::Diverged, "it replied differently when its episode was replayed".into());
         let mut failure = self.failure.take().unwrap_or_else(diverged);

@@ -91,10 +91,11 @@ impl Supervisor {
             "import_log": python.import_log(),
         });
 
+        // Add the environment's source to `target`, and choose the diagnostic for a failed start.
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {
-                let code = UserCode::require(base, file, *span)?.target(base, (file, function), Some(env));
-                for (key, value) in code.as_object().into_iter().flatten() {
+                let code_target = UserCode::require(base, file, *span)?.target(base, (file, function), Some(env));
+                for (key, value) in code_target.as_object().into_iter().flatten() {
                     target[key] = value.clone();
                 }
                 let reward = |path: &String| {
@@ -197,7 +198,8 @@ impl Supervisor {
 impl Drop for Supervisor {
     fn drop(&mut self) {
         self.channel.shutdown();
-        self.process.wait_for_exit(CLOSE_TIMEOUT * u32::from(self.closes) + Duration::from_secs(1));
+        let time_to_close = if self.closes { CLOSE_TIMEOUT } else { Duration::ZERO };
+        self.process.wait_for_exit(time_to_close + Duration::from_secs(1));
     }
 }
 

@@ -1,4 +1,7 @@
 //! LLM-as-a-judge rewards over a chat-completions API: one request per prompt, several in parallel.
+//!
+//! Results pass through the reply cache: `ask_all` fills it, and `score` reads it. An answer without a readable verdict
+//! is cached too, as `{"unread": reason}`, so that it is not paid for again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -103,7 +106,8 @@ impl JudgeClient {
                 }
                 let mut failure = match self.ask(reward.result, body) {
                     Ok((value, answer)) => {
-                        let prompt = &body["messages"][usize::from(self.judge.system.is_some())]["content"];
+                        let user_message_index = usize::from(self.judge.system.is_some());
+                        let prompt = &body["messages"][user_message_index]["content"];
                         cache.write(json!({ "key": key, "value": value, "prompt": prompt, "answer": answer }));
                         cache.remember(key, value);
                         continue;
@@ -137,6 +141,8 @@ impl JudgeClient {
         })
     }
 
+    /// Builds the body of a request. Each `{name}` in the judge's prompts is replaced by the call's argument of that
+    /// name.
     fn request(&self, reward: &Reward, call: &[Json]) -> Json {
         let argument = |placeholder: &Captures| {
             let mut arguments = reward.params.iter().zip(call);

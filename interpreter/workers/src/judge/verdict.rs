@@ -1,4 +1,6 @@
 //! Extracts the score or verdict from a judge's answer. An ambiguous answer has none.
+//!
+//! The *result* is the number, or a word such as `yes`. A *label* is a word that announces it, as in `Score: 7`.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -60,6 +62,11 @@ impl Patterns {
         }
     }
 
+    /// Finds the result in an answer, trying the most explicit forms first:
+    ///
+    /// 1. An enclosed result, and a label that is overall or begins a line. If both occur, they must agree.
+    /// 2. A label within a line.
+    /// 3. Only if the answer has no label: a boxed result, or one that stands alone.
     fn find(&self, answer: &str, parse: fn(&str) -> Option<Json>) -> Option<Json> {
         let results_of = |regex: &Regex| -> Vec<Option<Json>> {
             let results = regex.captures_iter(answer).filter(|captures| !is_lookalike(captures, answer));
@@ -69,20 +76,23 @@ impl Patterns {
         let agreed = |regex: &Regex| {
             let mut results = results_of(regex);
             let last = results.pop()?;
-            Some(last.clone().filter(|_| results.iter().all(|earlier| *earlier == last)))
+            let all_agree = results.iter().all(|earlier| *earlier == last);
+            Some(if all_agree { last } else { None })
         };
 
-        let plain = results_of(&self.overall).pop().or_else(|| agreed(&self.labelled[0]));
+        let [at_line_start, within_line @ ..] = &self.labelled;
+        let plain = results_of(&self.overall).pop().or_else(|| agreed(at_line_start));
         match (results_of(&self.enclosed).pop(), plain) {
             (Some(enclosed), Some(plain)) if enclosed != plain => None,
             (Some(result), _) | (_, Some(result)) => result,
-            _ if self.label.is_match(answer) => self.labelled[1..].iter().find_map(agreed)?,
+            _ if self.label.is_match(answer) => within_line.iter().find_map(agreed)?,
             _ => results_of(&self.boxed).pop().or_else(|| results_of(&self.bare).pop())?,
         }
     }
 }
 
-/// Whether a match is the first entry of a matrix, or the number of a list's item below a label.
+/// Whether a match only looks like a result: the start of a matrix, as in `[[1, 2], …`, or the `1.` of a numbered list
+/// in the line below a label.
 fn is_lookalike(captures: &Captures, answer: &str) -> bool {
     static CLOSED: LazyLock<Regex> = LazyLock::new(|| regex(r"^(?:\s*/\s*[0-9]+)?[*\s]*\]\]"));
     let Some(result) = captures.name("result") else {
@@ -104,8 +114,10 @@ fn regex(pattern: &str) -> Regex {
 fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> {
     static QUOTED: LazyLock<Regex> = LazyLock::new(|| regex(r#""[^"\n]*"|“[^”\n]*”"#));
     QUOTED.replace_all(answer, |quoted: &Captures| {
-        let has_result = patterns.labelled[2].is_match(&quoted[0]) || patterns.enclosed.is_match(&quoted[0]);
-        if has_result && quoted[0].len() + 2 < answer.len() { String::new() } else { quoted[0].into() }
+        let [.., labelled_anywhere] = &patterns.labelled;
+        let has_result = labelled_anywhere.is_match(&quoted[0]) || patterns.enclosed.is_match(&quoted[0]);
+        let is_entire_answer = quoted[0].len() + 2 >= answer.len();
+        if has_result && !is_entire_answer { String::new() } else { quoted[0].into() }
     })
 }
 

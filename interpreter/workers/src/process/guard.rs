@@ -1,4 +1,7 @@
 //! Child processes whose whole process tree is killed with them.
+//!
+//! The child is a Python process that acts as a *guard* (`guard.py`): the user's code runs below it, and on SIGALRM it
+//! kills all its descendants.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;

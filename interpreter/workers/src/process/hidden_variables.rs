@@ -20,14 +20,15 @@ pub(crate) fn warn(reader: &Reward, variables: &[String]) {
     }
 }
 
-/// The hidden variables that a command or its scripts mention. Unlike those of Python code, its reads cannot be observed.
+/// The hidden variables whose names occur in a command, or in the scripts among its arguments. A Python worker reports
+/// the variables that it reads, but a command cannot, so its text is searched instead.
 pub(crate) fn in_command(command: &str, folder: &Path, reader: &Reward) -> Vec<String> {
     let arguments = shell_words::split(command).unwrap_or_default();
     let scripts = Vec::from_iter(arguments.iter().filter_map(|argument| read_script(&folder.join(argument))));
     let words =
         scripts.iter().chain(&arguments).flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
 
-    // An agent gets the key of its episode under that name.
+    // An agent does not miss `OPENAI_API_KEY`: rlhf sets that variable to a key for the agent's episode.
     let is_replaced = |name: &String| reader.options.agent.is_some() && name == "OPENAI_API_KEY";
     let hidden = hidden_names(&reader.secrets).into_iter().filter_map(|name| name.into_string().ok());
     hidden.filter(|name| !is_replaced(name) && words.clone().any(|word| word == name)).collect()

@@ -1,4 +1,8 @@
 //! Recognises a broken installation in the error output of a command. `failures.py` does so for exceptions.
+//!
+//! A command may run code that the model wrote, so `ModuleNotFoundError` can be the response's fault or the user's. The
+//! user's fault must stop the run. It is recognised by the files involved: all are *installed*, which means unchanged
+//! since the run began, and the one that failed contains the missing name.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -49,20 +53,24 @@ impl Installation {
     pub(crate) fn is_broken(&self, stderr: &str) -> bool {
         let last_line = stderr.trim_end().lines().last().unwrap_or_default();
         if let Some(error) = SHELL_ERROR.captures(last_line) {
-            return self.is_installed(&error[1])
-                && self.mentions(&error[1], &error[2])
-                && !TEST_FILE.is_match(&error[1]);
+            let script = &error[1];
+            let executable = &error[2];
+            return self.is_installed(script) && self.mentions(script, executable) && !TEST_FILE.is_match(script);
         }
 
         let Some(error) = PYTHON_ERROR.captures(last_line) else { return false };
+        let missing_name = &error[1];
+        // The path in "cannot import name 'x' from 'module' (/path/module.py)".
+        let imported_file = error.get(2);
+
         let traceback = stderr.rsplit("Traceback (most recent call last):").next().unwrap_or(stderr);
         let files = PYTHON_FRAME.captures_iter(traceback).map(|frame| frame[1].to_string());
         let files = Vec::from_iter(files.filter(|file| !file.starts_with("<frozen")));
         files.iter().all(|file| self.is_installed(file))
-            && error.get(2).is_none_or(|imported| self.is_installed(imported.as_str()))
+            && imported_file.is_none_or(|imported| self.is_installed(imported.as_str()))
             && files
                 .last()
-                .is_some_and(|file| self.mentions(file, &error[1]) && !self.is_left_to_response(file, last_line))
+                .is_some_and(|file| self.mentions(file, missing_name) && !self.is_left_to_response(file, last_line))
     }
 
     /// Whether `file` may expect the response to define the name or module that Python's `message` misses.

@@ -86,7 +86,7 @@ impl JsonChannel {
             }
 
             let wait = match time_left(deadline) {
-                // A process that was suspended reads once more: the reply may have arrived.
+                // Read once more after the deadline. If this process was suspended, the reply may have arrived in time.
                 Err(ChannelError::Timeout) if !has_read_after_deadline => {
                     has_read_after_deadline = true;
                     Some(LAST_READ)
@@ -107,12 +107,15 @@ impl JsonChannel {
     }
 }
 
-/// Ends a cancelled wait; one with a deadline counts as progress.
+/// Fails if the run is cancelled. Otherwise a wait with a deadline reports progress to the watchdog, since such a wait
+/// cannot hang.
 fn pulse(deadline: Option<Instant>) -> Result<(), ChannelError> {
     if progress::is_cancelled() {
         return Err(ChannelError::Timeout);
     }
-    deadline.inspect(|_| progress::advance());
+    if deadline.is_some() {
+        progress::advance();
+    }
     Ok(())
 }
 

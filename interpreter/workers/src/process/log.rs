@@ -87,7 +87,8 @@ impl Tail {
     pub(crate) fn text(&self) -> String {
         let _ = self.done.recv_timeout(DRAIN_TIMEOUT);
         let bytes = lock(&self.bytes);
-        // More is kept than is shown, since what is kept may begin within a secret.
+        // Mask before truncating. The buffer may begin in the middle of a secret, which is then not recognised. That is
+        // why it holds twice as much as is shown.
         let masked = secrets::mask(&String::from_utf8_lossy(&bytes));
         String::from_utf8_lossy(&masked.as_bytes()[masked.len().saturating_sub(TAIL_BYTES)..]).trim().to_string()
     }

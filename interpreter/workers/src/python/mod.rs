@@ -1,6 +1,9 @@
 //! Chooses the Python that runs the user's code: rewards, trackers, the Ray driver.
 //!
 //! `script` and `package` pass rlhf's own Python code to it.
+//!
+//! There are two candidates: the *user's* Python, and rlhf's *own*, in which it is installed or built. In a checkout,
+//! the own environment starts out small, and is *completed* with further packages on demand.
 
 pub(crate) mod package;
 mod script;
@@ -46,8 +49,8 @@ pub fn with_package(package: &str) -> String {
     choose(&[package.into()])
 }
 
-/// The Python for the rewards of a program: the user's, unless rlhf's own environment has all of their imports that
-/// the user's has, and more. None of the user's code runs for this.
+/// The Python for the rewards of a program. It is the user's, unless rlhf's own provides more of the packages that the
+/// rewards import, and lacks none that the user's has. None of the user's code runs for this.
 pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
     type Scripts = Vec<(PathBuf, Option<SystemTime>)>;
     // Cached: checking, planning and running all ask, and each answer starts a Python.
@@ -87,7 +90,8 @@ pub(crate) fn needs_pillow(reward: &Reward) -> bool {
         && reward.params.iter().any(|(_, elem)| elem.is_image())
 }
 
-/// Chooses between the user's Python and rlhf's own. `needs` are names of packages and absolute paths of scripts.
+/// Chooses between the user's Python and rlhf's own, by asking each which imports it lacks. Installs packages into the
+/// own environment if that makes it the better one. `needs` are names of packages and absolute paths of scripts.
 fn choose(needs: &[OsString]) -> String {
     let user = of_user();
     // A checkout that was given a libtorch has no environment until a reward needs one.

@@ -29,8 +29,12 @@ impl RewardWorkers {
         sources.into_iter().try_for_each(|(source, names)| self.required_columns(source, names).map(drop))
     }
 
-    /// The columns among the `names` of the dataset or file `data` that the function requires. D301 if one is missing, which must not
-    /// become `otherwise`, or if a parameter could mean either the response or a column.
+    /// Returns the columns that the function requires. `names` are the available columns, and `data` names their
+    /// dataset or file in messages.
+    ///
+    /// Fails with D301 if a required column is missing, if an optional parameter is an anagram of an unused column, or
+    /// if a parameter could mean either the response or a column. Without this check, `otherwise` would hide such
+    /// mistakes.
     pub fn required_columns<'n>(&self, data: &str, names: &'n BTreeSet<String>) -> Result<Vec<&'n str>> {
         let Source::Python(workers) = &self.source else { return Ok(vec![]) };
         let Some(arguments) = &workers.columns else { return Ok(vec![]) };

@@ -115,7 +115,8 @@ impl RewardCommand {
         };
 
         let answers: Vec<&str> = output.out.lines().collect();
-        // A program that succeeds with too few lines may have skipped any call.
+        // A program that exits successfully with too few lines may have skipped any of the calls, so no line can be
+        // matched to its call. After a crash, the lines so far belong to the first calls.
         let has_skipped = answers.len() < calls.len() && output.status.is_some_and(|status| status.success());
         let scored = if output.asks_again() || has_skipped { &[] } else { &answers[..] };
         let is_broken = scored.len() < calls.len() && self.installation.is_broken(&output.err);
@@ -149,6 +150,7 @@ impl RewardCommand {
         let limit = limit(reward);
         let deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
 
+        // A Python wrapper, `command.py`, starts the program, so that its whole process tree can be killed.
         let mut command = Command::new(&self.python);
         let input = EntryPoint::RewardCommand.prepare(command.args(["-I", "-S"])) + &input;
         command

@@ -1,7 +1,10 @@
-//! Splits a request that does not fit into the GPU's memory.
+//! Splits a batch of reward calls that does not fit into the GPU's memory.
 //!
-//! Every batch is tried whole first: its size in tokens and the free memory vary, and only a whole batch is sure to get the scores
-//! that the function means. No response is at fault here, so unlike a search for one, this also applies without `otherwise`.
+//! Every batch is first tried in one request, even if earlier ones had to be split. Batch sizes and free memory vary,
+//! and splitting can change scores that depend on the rest of the batch.
+//!
+//! `isolation` halves requests too, but to find a bad response, and only for a reward with `otherwise`. Here no
+//! response is at fault, so `otherwise` plays no part.
 
 use rlhf_base::Result;
 use rlhf_base::progress::{self, is_cancelled, is_stopping};
@@ -15,18 +18,19 @@ use crate::cause::Cause;
 use crate::failure::Failure;
 
 impl RewardWorkers {
-    /// Makes some calls, in halves if they fill the GPU together. If the smallest part fills it too, all of them have failed.
+    /// Makes the calls, halving the request recursively while it runs out of GPU memory. If a part that cannot be
+    /// halved still does, returns the failure of the original request.
     pub(super) fn ask(
         &self,
         cache: &ReplyCache,
         calls: &[Vec<Json>],
         context: &RunContext,
     ) -> Result<Vec<CallResults>> {
-        let whole = self.ask_whole(cache, calls, context)?;
-        if self.calls_singly() || !fills_gpu(&whole) {
-            return Ok(whole);
+        let unsplit = self.ask_whole(cache, calls, context)?;
+        if self.calls_singly() || !fills_gpu(&unsplit) {
+            return Ok(unsplit);
         }
-        let Some(middle) = self.middle(&(0..calls.len()), context) else { return Ok(whole) };
+        let Some(middle) = self.middle(&(0..calls.len()), context) else { return Ok(unsplit) };
         self.split_warning.call_once(|| self.warn_of_split());
 
         let mut joined = vec![];
@@ -36,7 +40,7 @@ impl RewardWorkers {
             }
             let mut answers = self.ask(cache, &calls[half.clone()], &context.select(&Vec::from_iter(half.clone())))?;
             if fills_gpu(&answers) {
-                return Ok(whole);
+                return Ok(unsplit);
             }
 
             for answer in &mut answers {

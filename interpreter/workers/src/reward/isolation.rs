@@ -2,6 +2,10 @@
 //!
 //! One bad response among n costs about 2 log₂ n requests. A Python function of lists may compare the responses of a group, so
 //! it always gets whole groups. When a search has used up its requests or its time, the remaining calls keep their shared failure.
+//!
+//! A *call* scores one response, and a *request* carries several calls. When a request fails as a whole, its calls have
+//! a *shared* failure. *Suspects* are the smallest requests that still fail. The *probe* repeats calls that succeeded
+//! before, to tell a bad response from an outage.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -89,7 +93,8 @@ impl Search<'_> {
             self.answers.push(answer);
         }
 
-        // A request that cannot be halved has had its retries.
+        // If the entire batch has failed and cannot be halved, there is nothing to search, and `retry` has already
+        // repeated it.
         if let [only] = &mut runs[..]
             && only.calls.len() == self.calls.len()
             && self.workers.middle(&only.calls, self.context).is_none()
@@ -127,7 +132,8 @@ impl Search<'_> {
             let began = Instant::now();
             if let Some(failure) = self.workers.probe(worst, self.calls.len())? {
                 self.workers.wait(began, &failure)?;
-                // The failures may be the outage's, so they are repeated however late it is.
+                // The outage may have caused the suspects' failures. Restart the time limit, and leave them at least
+                // one more try.
                 self.began = Instant::now();
                 tries = tries.min(self.needed_tries(worst) - 1);
                 continue;
@@ -139,8 +145,10 @@ impl Search<'_> {
 
             sleep_until(Instant::now() + outage.pause((tries - 1).min(TRIES)));
             tries += 1;
-            for suspect in suspects.iter_mut().filter(|suspect| suspect.failure().is_some() && !self.is_overdue()) {
-                *suspect = self.ask(suspect.calls.clone())?;
+            for suspect in suspects.iter_mut() {
+                if suspect.failure().is_some() && !self.is_overdue() {
+                    *suspect = self.ask(suspect.calls.clone())?;
+                }
             }
         }
         self.answers.extend(suspects.into_iter().flat_map(|suspect| suspect.answers));

@@ -1,5 +1,10 @@
 //! External rewards: the user's Python in worker processes, an external program, or an HTTP service. A crash, a hang or a wrong
 //! result becomes a diagnostic, and a reward's subprocesses are killed with it.
+//!
+//! A *call* scores one response. The calls of a batch may be divided among several ranks, the *callers*. Each makes its
+//! calls with [`RewardWorkers::call`], and [`RewardWorkers::settle`] turns the answers of all into scores. `otherwise:`
+//! is the value that the program declares for a failed call. An *unscored* response gets NaN, and is left to the
+//! program's other rewards.
 
 pub(crate) mod cache;
 mod columns;
@@ -87,7 +92,8 @@ pub struct RewardWorkers {
     counts: Mutex<FailureCounts>,
     /// Whether this is a trial, which does not wait out an outage.
     is_trial: bool,
-    /// The `otherwise` that a trial has taken from `reward`. With it, none is a result, as it is in the run.
+    /// The `otherwise` that [`RewardWorkers::for_trial`] has removed from `reward`. If there was one, the trial accepts
+    /// none as a result, as the run would.
     suspended_otherwise: Option<Const>,
     has_warned_of_none: AtomicBool,
     split_warning: Once,
@@ -233,8 +239,9 @@ impl RewardWorkers {
         self.settle(vec![answers], calls.len(), place)
     }
 
-    /// Makes some calls of a batch: all, unless the reward [scores responses singly](RewardWorkers::calls_singly). `indices` are their
-    /// ascending positions in it, and `stream` may have begun with them.
+    /// Makes this caller's calls of a batch. `indices` are their ascending positions in the batch; they are all
+    /// positions unless the reward [scores responses singly](RewardWorkers::calls_singly). Results that `stream` has
+    /// computed during sampling are reused.
     pub fn call(
         &self,
         (indices, calls): (&[usize], &[Vec<Json>]),
@@ -309,11 +316,12 @@ impl RewardWorkers {
         Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning })
     }
 
-    /// The kind and a description of the result if no call returns a score or none, and none raises: `returned {'reward': 1}, not float`.
+    /// Makes the calls, to detect a function whose results have the wrong type. If every call returns such a value,
+    /// gives the kind of the first and a description, such as `returned {'reward': 1}, not float`.
     pub fn wrong_result(&self, calls: &[Vec<Json>], context: &RunContext) -> Option<(ResultKind, String)> {
         let answers = self.ask(&self.cache, calls, context).ok()?;
         let mut failures = answers.iter().flat_map(|answer| &answer.results).map(CallResult::failure);
-        let first = failures.next()??;
+        let first = failures.next().flatten()?;
         let kind = first.returned?;
         failures
             .all(|failure| failure.is_some_and(|failure| failure.returned.is_some()))
@@ -354,7 +362,8 @@ impl RewardWorkers {
                 counts.is_warning_due().then(|| self.warning(failures, calls, value))
             }
             (None, _) if none_count > 0 && self.reward.may_leave_unscored() => {
-                // In a list, none is TRL's convention. A function of one response may just lack a `return`.
+                // Once the reward has scored something, nones from a function of lists are normal, as in TRL. A
+                // function of one response gets one warning, since it may just lack a `return`.
                 let is_due = if counts.has_succeeded {
                     self.calls_singly() && !self.has_warned_of_none.swap(true, Ordering::Relaxed)
                 } else {

@@ -24,6 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Worker processes for one reward.
 pub(super) struct Workers {
     target: Target,
+    /// One entry per possible worker; `None` while it is not running.
     slots: Vec<Mutex<Option<Worker>>>,
     style: CallStyle,
     asks: Vec<String>,
@@ -167,7 +168,7 @@ impl Workers {
         Ok(worker_results.into_iter().flatten().collect())
     }
 
-    /// The context with the texts that the function asks for, where the caller has no tokens to make them from.
+    /// Fills in the missing `texts` of a context from each call's first argument, if the function takes them.
     fn with_texts<'c>(&self, calls: &[Vec<Json>], context: &'c RunContext) -> Cow<'c, RunContext> {
         let is_complete = context.texts.iter().flatten().count() == calls.len();
         if is_complete || !ContextField::Texts.names().iter().any(|name| self.asks(name)) {
@@ -247,12 +248,14 @@ impl Workers {
         Ok(results)
     }
 
-    /// Whether worker `index` exists by default only, and so gives way if the function uses a GPU.
+    /// Whether worker `index` is an extra one that no `workers:` asks for. Such workers are dropped if the function
+    /// uses a GPU, where each would take memory.
     fn is_optional(&self, index: usize) -> bool {
         index > 0 && self.target.reward.workers.is_none()
     }
 
-    /// Whether to start worker `index`: waiting until its import cost has accrued is within twice the optimum (ski rental).
+    /// Whether to start worker `index` now. A start costs one import, so worker n starts only after calls have taken as
+    /// long as n imports in total. A fast reward thus does not pay for workers that it has no use for.
     fn is_worth_starting(&self, index: usize, queue: &WorkQueue) -> bool {
         let may_use_gpu = gpu::is_shared() && !self.has_answered.load(Ordering::Acquire) || self.uses_gpu();
         if self.is_optional(index) && may_use_gpu {

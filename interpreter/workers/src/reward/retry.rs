@@ -1,7 +1,10 @@
 //! Retries the calls of a batch until every remaining failure is caused by its response.
 //!
-//! A probe decides an ambiguous failure: a call that succeeded before is repeated. If that fails too, the reward is unavailable and
-//! the run waits.
+//! A failed call may be the fault of its response, or of an *outage* of something that the reward needs. The *probe*
+//! tells these apart by repeating calls that succeeded before. If it fails too, the run waits, and the attempt does not
+//! count. A service is *flaky* once a transient failure has gone away on a retry; its calls then get more attempts.
+//!
+//! *Early* results are those that a `CallStream` has computed while responses were still being sampled.
 
 use std::time::Instant;
 
@@ -33,6 +36,30 @@ pub(crate) struct Probe {
     score: f64,
 }
 
+/// The result of running the probe.
+enum ProbeOutcome {
+    /// No calls have been kept as a probe yet.
+    Missing,
+    Passed,
+    Failed(Box<Failure>),
+}
+
+impl ProbeOutcome {
+    fn of(failure: Option<Failure>) -> ProbeOutcome {
+        match failure {
+            Some(failure) => ProbeOutcome::Failed(Box::new(failure)),
+            None => ProbeOutcome::Passed,
+        }
+    }
+
+    fn into_failure(self) -> Option<Failure> {
+        match self {
+            ProbeOutcome::Failed(failure) => Some(*failure),
+            ProbeOutcome::Missing | ProbeOutcome::Passed => None,
+        }
+    }
+}
+
 impl RewardWorkers {
     /// The results of a batch in call order. `early` has the first attempt at some calls, in that order. R403 if an outage
     /// lasts longer than `timeout:`.
@@ -61,7 +88,7 @@ impl RewardWorkers {
         retried: &mut RetriedCalls,
     ) -> Result<Vec<CallResults>> {
         let mut answers = vec![];
-        let mut most_answered = 0;
+        let mut max_answered = 0;
         let mut tries = 0;
         let mut outages = 0;
 
@@ -72,7 +99,9 @@ impl RewardWorkers {
 
         loop {
             let mut began = Instant::now();
-            if most_answered == 0 {
+            // Keep the results that need no retry. Everything is repeated if no call has succeeded yet, or if the
+            // reward scores its calls together.
+            if max_answered == 0 {
                 answers.clear();
             }
             answers.retain(|answer| self.calls_singly() && is_settled(answer));
@@ -88,13 +117,14 @@ impl RewardWorkers {
 
             // Progress restarts the time limit of an outage.
             let answered = results.count() - failures.len();
-            if answered > most_answered {
-                most_answered = answered;
+            if answered > max_answered {
+                max_answered = answered;
                 began = Instant::now();
                 self.outage.end();
                 self.keep_probe(&answers, calls, context);
             }
 
+            // Values of the wrong type are final, unless no call at all has succeeded.
             let worst = failures.iter().max_by_key(|failure| (failure.cause, failure.retry_after));
             let Some(&worst) = worst.filter(|failure| failure.cause > Cause::Result || answered == 0) else {
                 return Ok(answers);
@@ -106,15 +136,16 @@ impl RewardWorkers {
             if worst.cause == Cause::Refused || (worst.cause == Cause::Transient && outages >= TRIES) {
                 self.find_probe(calls, context)?;
             }
-            // Late retries follow each other directly: behind a load balancer, a probe could take every turn of the healthy server.
+            // Late retries skip the probe. Behind a round-robin load balancer, the probes could always reach the
+            // healthy server, and the retries the broken one.
             let is_late =
                 worst.cause == Cause::Transient && (FIRST_LATE_TRY..self.outage.max_tries(TRIES) - 1).contains(&tries);
-            let mut probe = if is_late { None } else { self.probe(worst, answered)? };
-            if probe.is_some() {
+            let mut outage_failure = if is_late { None } else { self.probe(worst, answered)? };
+            if outage_failure.is_some() {
                 outages += 1;
-                while let Some(failure) = probe {
+                while let Some(failure) = outage_failure {
                     self.wait(began, &failure)?;
-                    probe = if worst.cause.is_outage() { None } else { self.run_probe()?.flatten() };
+                    outage_failure = if worst.cause.is_outage() { None } else { self.run_probe()?.into_failure() };
                 }
                 continue;
             }
@@ -136,12 +167,13 @@ impl RewardWorkers {
         }
     }
 
-    /// Records the failures that lead to a retry, and the transient ones that have passed.
+    /// Adds the calls with a retryable failure to `retried`. Marks the service as flaky if a call has succeeded after a
+    /// transient failure.
     fn record(&self, answers: &[CallResults], retried: &mut RetriedCalls) {
         for (call, result) in answers.iter().flat_map(|answer| (answer.at..).zip(&answer.results)) {
             match result.failure() {
                 Some(failure) if failure.cause >= Cause::Transient => {
-                    _ = retried.entry(failure.cause).or_default().insert(call)
+                    retried.entry(failure.cause).or_default().insert(call);
                 }
                 None if retried.get(&Cause::Transient).is_some_and(|calls| calls.contains(&call)) => {
                     self.outage.mark_flaky()
@@ -158,14 +190,20 @@ impl RewardWorkers {
         }
         let is_service = matches!(self.source, Source::Http(_));
         let is_likely_outage = is_service && answered == 0 && worst.cause >= Cause::Refused;
-        Ok(self.run_probe()?.unwrap_or(is_likely_outage.then(|| worst.clone())))
+        Ok(match self.run_probe()? {
+            ProbeOutcome::Missing if is_likely_outage => Some(worst.clone()),
+            outcome => outcome.into_failure(),
+        })
     }
 
     /// Tries a batch's first and last call alone as the probe of a service that has none yet. Otherwise one bad response in the
     /// first batch would end a resumed run every time.
     fn find_probe(&self, calls: &[Vec<Json>], context: &RunContext) -> Result<()> {
         if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
-            for index in [0, calls.len() - 1].into_iter().filter(|_| !self.has_probe()) {
+            for index in [0, calls.len() - 1] {
+                if self.has_probe() {
+                    continue;
+                }
                 let calls = &calls[index..=index];
                 let context = &context.select(&[index]);
                 self.keep_probe(&self.ask(&ReplyCache::default(), calls, context)?, calls, context);
@@ -197,7 +235,8 @@ impl RewardWorkers {
         answer.failures().any(|failure| is_fatal(&self.reward, failure))
     }
 
-    /// Makes the calls that `earlier` lacks. If one of those ends the run, only the calls before it, so that the first is reported.
+    /// Makes the calls that have no result in `earlier`, and returns all results in order. If `earlier` has a failure
+    /// that ends the run, only the calls before it are made, which is enough to report the batch's first failure.
     fn complete(
         &self,
         mut earlier: Vec<CallResults>,
@@ -253,12 +292,12 @@ impl RewardWorkers {
         };
 
         let mut probe = lock(&self.probe);
-        let is_whole = answers.iter().all(is_settled);
+        let all_returned = answers.iter().all(is_settled);
         let (score, chosen): (f64, Vec<usize>) = match &self.source {
             Source::Grade(_) => return,
             _ if self.calls_singly() => {
                 let is_better = |(score, _): &(f64, usize)| {
-                    probe.as_ref().is_none_or(|old| *score > old.score || (*score == old.score && is_whole))
+                    probe.as_ref().is_none_or(|old| *score > old.score || (*score == old.score && all_returned))
                 };
                 let best = answers.iter().filter_map(value).max_by(|a, b| a.0.total_cmp(&b.0));
                 let Some((score, at)) = best.filter(is_better) else {
@@ -266,7 +305,7 @@ impl RewardWorkers {
                 };
                 (score, vec![at])
             }
-            _ if is_whole => (0.0, (0..calls.len()).collect()),
+            _ if all_returned => (0.0, (0..calls.len()).collect()),
             _ => return,
         };
 
@@ -282,21 +321,21 @@ impl RewardWorkers {
         probe.is_some() || matches!(self.source, Source::Grade(_))
     }
 
-    /// Runs the probe and returns its failure, if any; `None` if there is no probe yet.
-    fn run_probe(&self) -> Result<Option<Option<Failure>>> {
+    /// Runs the probe, bypassing the reply cache.
+    fn run_probe(&self) -> Result<ProbeOutcome> {
         if let Source::Grade(grader) = &self.source {
-            return Ok(Some(grader.probe(&self.reward).err()));
+            return Ok(ProbeOutcome::of(grader.probe(&self.reward).err()));
         }
         let probe = lock(&self.probe).clone();
         let Some(Probe { calls, context, .. }) = probe else {
-            return Ok(None);
+            return Ok(ProbeOutcome::Missing);
         };
 
         let answers = self.ask(&ReplyCache::default(), &calls, &context)?;
         let results = answers.iter().flat_map(|answer| &answer.results);
         let is_answered = results.clone().any(|result| result.failure().is_none());
         let mut failures = results.filter_map(CallResult::failure);
-        Ok(Some(failures.find(|f| f.cause > Cause::Result || !is_answered).cloned()))
+        Ok(ProbeOutcome::of(failures.find(|f| f.cause > Cause::Result || !is_answered).cloned()))
     }
 }
 

@@ -45,9 +45,10 @@ impl CallStream {
 
     /// Waits for the results, each of one call and at its index in the batch.
     pub(super) fn finish(mut self) -> Result<Vec<CallResults>> {
+        // Closing the queue ends the thread's loop.
         self.queue = None;
-        let joined = self.thread.take().map_or(Ok(Ok(vec![])), JoinHandle::join);
-        joined.unwrap_or_else(|_| {
+        let Some(thread) = self.thread.take() else { return Ok(vec![]) };
+        thread.join().unwrap_or_else(|_| {
             Err(failure("bug in rlhf: a thread that calls a reward panicked; please report it with the log"))
         })
     }

@@ -208,13 +208,16 @@ impl Worker {
             match self.receive::<Reply>(until(reply_timeout), limit) {
                 Ok(reply) if reply.id != self.request_id => {}
                 Ok(Reply { error, hidden, uses_gpu, answer, .. }) => {
-                    if uses_gpu && !std::mem::replace(&mut self.uses_gpu, true) {
+                    if uses_gpu && !self.uses_gpu {
+                        self.uses_gpu = true;
                         warn_of_late_gpu_use(&self.reward);
                     }
                     hidden_variables::warn(&self.reward, &hidden);
                     failure = error;
                     let end = answer.at + answer.results.len();
-                    if let Some(answered @ [_, ..]) = is_pending.get_mut(answer.at..end) {
+                    if let Some(answered) = is_pending.get_mut(answer.at..end)
+                        && !answered.is_empty()
+                    {
                         answered.fill(false);
                         answers.push(answer);
                     }
@@ -241,6 +244,7 @@ impl Worker {
         self.channel.shutdown();
     }
 
+    /// Reads one message before the deadline `until`. `limit` is only quoted in the message of a timeout.
     fn receive<T: for<'d> Deserialize<'d>>(
         &mut self,
         until: Option<Instant>,

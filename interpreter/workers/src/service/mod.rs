@@ -79,7 +79,8 @@ impl Service {
             headers,
             keys,
             limit,
-            // A redirect drops `Authorization`, but would send any other header to another host.
+            // Extra headers may hold keys, and unlike `Authorization` they would be sent on to another host. So a
+            // client that has any follows no redirects.
             redirects: if extra.is_empty() { REDIRECTS } else { 0 },
             proxy: None,
             last_reply: None,
@@ -116,7 +117,7 @@ impl Service {
             Host::Ipv4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.is_unspecified(),
             Host::Ipv6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
         };
-        Proxy::of(&url).filter(|_| !is_private)
+        if is_private { None } else { Proxy::of(&url) }
     }
 
     fn builder(&self) -> ureq::AgentBuilder {
@@ -216,6 +217,7 @@ impl Service {
                     return Ok(reply);
                 }
                 (Ok(result), _) => return result,
+                // With an idle timeout, a reply to another request restarts the wait.
                 (Err(RecvTimeoutError::Timeout), Some(last)) if *last > since => since = *last,
                 (Err(_), _) => return Err(self.timeout_error()),
             }
@@ -238,11 +240,11 @@ impl Service {
             Ok(response) if response.status() < 300 => response,
             Ok(response) | Err(ureq::Error::Status(_, response)) => return Err(self.refusal(response)),
             Err(ureq::Error::Transport(error)) => {
-                let cause = std::error::Error::source(&error).and_then(|e| e.downcast_ref::<std::io::Error>());
-                if cause.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
+                let io_error = std::error::Error::source(&error).and_then(|e| e.downcast_ref::<std::io::Error>());
+                if io_error.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
                     return Err(self.timeout_error());
                 }
-                let reason = cause
+                let reason = io_error
                     .map(ToString::to_string)
                     .or(error.message().map(String::from))
                     .unwrap_or_else(|| error.kind().to_string());

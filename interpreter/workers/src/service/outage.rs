@@ -73,9 +73,11 @@ impl Outage {
         pause.min(self.limit / 10).mul_f64(1.0 - jitter)
     }
 
-    /// The time of the next attempt, after one that `began` then and failed with `what`. Callers that fail during a pause share it.
+    /// Records a failed attempt, warns at most once a minute, and returns the time of the next attempt. `began` is the
+    /// start of the failed attempt, and `what` describes its failure. A caller that fails during another's pause waits
+    /// for the end of that pause.
     ///
-    /// Past the limit the error is `what` with the reason to give up.
+    /// If the outage or `retry_after` exceeds the limit, the error is `what` followed by the reason to give up.
     pub fn next_try(&self, began: Instant, what: &str, retry_after: Duration) -> Result<Instant, String> {
         let mut state = lock(&self.state);
         let now = Instant::now();
@@ -97,10 +99,17 @@ impl Outage {
             progress::warn(Diagnostic::warning(self.code, self.span, message).help(help));
         }
 
-        let shared = state.next_try.filter(|next| *next > now);
-        let next = shared.unwrap_or_else(|| now + self.pause(state.pauses).min(self.limit - lasted));
-        state.pauses += u32::from(shared.is_none());
-        Ok(*state.next_try.insert(next.max(now + retry_after)))
+        let pause_end = match state.next_try {
+            Some(pause_end) if pause_end > now => pause_end,
+            _ => {
+                let pause = self.pause(state.pauses).min(self.limit - lasted);
+                state.pauses += 1;
+                now + pause
+            }
+        };
+        let next_try = pause_end.max(now + retry_after);
+        state.next_try = Some(next_try);
+        Ok(next_try)
     }
 
     /// The error that ends a run after an outage.
