@@ -207,16 +207,16 @@ impl Forecast {
         let device_seconds: f64 = tasks.iter().map(|t| (t.end - t.start) * t.devices.len() as f64).sum();
 
         let mut memory: Vec<PeakMemory> = vec![];
-        for share in &occupancy.shares {
+        for range in &occupancy.ranges {
             let peak = PeakMemory {
-                first: share.devices.start,
-                count: share.devices.len(),
-                weights: share.memory.weights,
-                gradients: share.memory.gradients,
-                optimizer: share.memory.optimizer,
-                activations: share.memory.activations,
-                overhead: share.overhead,
-                largest: share.largest.map_or(String::new(), |id| graph.dag.node(id).name.clone()),
+                first: range.devices.start,
+                count: range.devices.len(),
+                weights: range.memory.weights,
+                gradients: range.memory.gradients,
+                optimizer: range.memory.optimizer,
+                activations: range.memory.activations,
+                overhead: range.overhead,
+                largest: range.largest.map_or(String::new(), |id| graph.dag.node(id).name.clone()),
             };
             match memory.last_mut() {
                 Some(last) if last.has_same_usage(&peak) => last.count += peak.count,

@@ -125,8 +125,8 @@ impl Calls<'_> {
 /// Bytes that the fullest device has left beside what is resident.
 fn headroom(occupancy: &Occupancy, free: u64) -> f64 {
     let resident = occupancy
-        .shares
+        .ranges
         .iter()
-        .map(|share| (share.memory.total() - share.memory.activations).saturating_add(share.overhead));
+        .map(|range| (range.memory.total() - range.memory.activations).saturating_add(range.overhead));
     free.saturating_sub(resident.max().unwrap_or(0)) as f64
 }

@@ -53,9 +53,9 @@ impl ReducedSizes {
             by_shortfall.insert(shortfall, sizes);
         }
 
-        let shares = planned.shares.iter();
+        let ranges = planned.ranges.iter();
         let expected =
-            shares.flat_map(|share| share.devices.clone().map(move |_| memory.saturating_sub(share.startup)));
+            ranges.flat_map(|range| range.devices.clone().map(move |_| memory.saturating_sub(range.startup)));
         ReducedSizes { expected_free: expected.collect(), by_shortfall, unfused: None }
     }
 }

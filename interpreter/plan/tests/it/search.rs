@@ -285,8 +285,8 @@ fn reward_scales_with_machines_only_with_workers_on_every_rank() {
 fn stale_weights_take_one_more_copy() {
     let weights = |graph: &Graph| {
         with_calls(graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
-            let shares = calls.memory(&[Mesh::default(); 3]).shares;
-            shares[0].memory.weights
+            let ranges = calls.memory(&[Mesh::default(); 3]).ranges;
+            ranges[0].memory.weights
         })
     };
     // The policy, its anchor, and the stale policy.
@@ -368,7 +368,7 @@ fn logits_go_by_all_to_all_where_its_buffers_fit() {
     cluster.device.memory = roomy.peak() - 1;
     let tight = with_calls(&graph, shape(), &cluster, |calls| calls.memory_of(&placement));
     assert_eq!([roomy.logits, tight.logits], [LogitsExchange::AllToAll, LogitsExchange::AllGather]);
-    assert_eq!(roomy.shares[0].startup - tight.shares[0].startup, 3 * (400 << 20));
+    assert_eq!(roomy.ranges[0].startup - tight.ranges[0].startup, 3 * (400 << 20));
     assert!(tight.peak() <= cluster.device.memory);
 }
 
@@ -535,8 +535,8 @@ proptest! {
         let peak = |size: usize| {
             with_calls(&graph, shape(16, 2048), &cluster, |calls| {
                 let plan = vec![Mesh { first: 0, layout: layout(size) }; 6];
-                let shares = calls.memory(&plan).shares;
-                shares.iter().map(|s| s.memory.total()).max().unwrap_or(0)
+                let ranges = calls.memory(&plan).ranges;
+                ranges.iter().map(|s| s.memory.total()).max().unwrap_or(0)
             })
         };
         prop_assert!(peak(2 << at) <= peak(1 << at));

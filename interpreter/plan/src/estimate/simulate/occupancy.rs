@@ -1,14 +1,15 @@
 //! Peak memory of the devices under a plan, and the KV cache capacity that is left.
 //!
-//! Consecutive devices that belong to the same meshes use the same memory, so it is computed once for each such range,
-//! called a *share*. A share's peak is its resident weight copies, its fixed overhead, and the needs of its largest
-//! call.
+//! A *range* is a run of consecutive devices that belong to the same meshes. Its devices all use the same amount of
+//! memory, so the peak is computed once per range. The peak is the sum of the resident weight copies, the fixed
+//! overhead, and the needs of the largest call.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use rlhf_graph::{Dtype, ModelId, NodeId, Scope};
 
+use super::reshardings::Reshardings;
 use super::{Call, Calls, Resharding};
 use crate::estimate::cluster::Cluster;
 use crate::estimate::cost::Costs;
@@ -25,13 +26,13 @@ use crate::placement::{self, Placement};
 /// The part of a GPU that the KV cache leaves free, for fragmentation and for errors of the estimates.
 const GPU_RESERVE: f64 = 0.06;
 /// The part of a host's free memory that KV caches may take. Reward workers and other programs need some too.
-const HOST_SHARE: f64 = 0.5;
+const HOST_CACHE_FRACTION: f64 = 0.5;
 
 /// The memory of all devices under a plan.
 #[derive(Clone, Debug)]
 pub struct Occupancy {
-    /// The peak of each device.
-    pub shares: Vec<RangeMemory>,
+    /// The peak memory per device, for each range of devices.
+    pub ranges: Vec<RangeMemory>,
     /// Capacity of the KV cache of each `generate` call, by node.
     pub caches: BTreeMap<u32, CacheBudget>,
     /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average.
@@ -43,7 +44,7 @@ pub struct Occupancy {
 impl Occupancy {
     /// Peak bytes of the fullest device.
     pub fn peak(&self) -> u64 {
-        self.shares.iter().map(|share| share.memory.total()).max().unwrap_or(0)
+        self.ranges.iter().map(|range| range.memory.total()).max().unwrap_or(0)
     }
 
     /// Bytes of offloaded state on the machine that has most.
@@ -51,14 +52,16 @@ impl Occupancy {
         let on_machine = |machine: usize| {
             let start = machine * cluster.devices;
             let end = (machine + 1) * cluster.devices;
-            let ranks = |range: &Range<usize>| range.end.min(end).saturating_sub(range.start.max(start));
-            let shares = self.shares.iter();
-            shares.map(|s| s.offloaded.saturating_mul(ranks(&s.devices) as u64)).fold(0, u64::saturating_add)
+            let bytes = self.ranges.iter().map(|range| {
+                let devices_on_machine = range.devices.end.min(end).saturating_sub(range.devices.start.max(start));
+                range.offloaded.saturating_mul(devices_on_machine as u64)
+            });
+            bytes.fold(0, u64::saturating_add)
         };
 
-        // The machines in the middle of a range are alike.
-        let first = self.shares.iter().map(|s| s.devices.start / cluster.devices);
-        first.flat_map(|m| [m, m + 1]).map(on_machine).max().unwrap_or(0)
+        // The machines in the middle of a range are alike, so it is enough to check the first two of each range.
+        let first_machines = self.ranges.iter().map(|range| range.devices.start / cluster.devices);
+        first_machines.flat_map(|machine| [machine, machine + 1]).map(on_machine).max().unwrap_or(0)
     }
 }
 
@@ -84,24 +87,28 @@ struct PlacedCopy {
     model: ModelId,
     mesh: Mesh,
     role: Role,
-    late: bool,
+    /// Whether the copy lags behind training, because it serves calls that sample with `stale:` ([`Call::late`]).
+    is_stale: bool,
 }
 
 impl PlacedCopy {
-    /// Whether a call on a mesh reads or changes it.
+    /// Whether a call on a mesh reads or changes this copy.
     fn serves(&self, call: &Call, mesh: &Mesh) -> bool {
-        Some(self.model) == call.model && self.late == call.late && self.mesh.shards_like(mesh)
+        Some(self.model) == call.model && self.is_stale == call.late && self.mesh.shards_like(mesh)
     }
 }
 
-/// A call of an evaluation, or the part of a call that another model answers for an agent. Plans count its memory but not its time.
+/// A call that counts towards a plan's memory, but not towards its time.
+///
+/// Usually it is a call in an `eval` block. In addition, if the roles of an agent are played by several models, its
+/// `generate` call has an `Eval` for each model other than the primary one.
 #[derive(Debug)]
 pub(super) struct Eval {
     call: Call,
-    /// The call of the step whose mesh it takes.
-    like: Option<usize>,
-    /// The mesh in a search if there is no such call: the model is sharded as far as possible.
-    alone: Mesh,
+    /// The index of the most similar call of the step. This call runs on the same mesh.
+    similar_call: Option<usize>,
+    /// The mesh that a search assumes if the step has no similar call. It shards the model as far as possible.
+    standalone_mesh: Mesh,
 }
 
 /// The calls of all evaluations, given those of the step.
@@ -116,7 +123,9 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
     };
 
     let eval = |(id, model): (NodeId, ModelId)| {
-        let like = placement::like(graph, id);
+        let similar_node = placement::like(graph, id);
+
+        // Without a similar call, use the widest TP that a machine allows, and one pipeline stage per machine.
         let shape = &workload.shapes[model.0 as usize];
         let tp = (1..=cluster.devices)
             .rev()
@@ -135,8 +144,8 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
                 late: crate::copies::samples_late(graph, graph.dag.node(id)) && graph.changes(model),
                 follows: None,
             },
-            like: like.and_then(|like| step.iter().position(|call| call.node == like)),
-            alone: placement::mesh(&graph.dag.node(id).kind, 0, layout),
+            similar_call: similar_node.and_then(|node| step.iter().position(|call| call.node == node)),
+            standalone_mesh: placement::mesh(&graph.dag.node(id).kind, 0, layout),
         })
     };
     scopes(graph).flat_map(|scope| graph.order(scope)).flat_map(models).filter_map(eval).collect()
@@ -146,12 +155,12 @@ impl Calls<'_> {
     /// Peak memory, given the meshes of the step's calls; evaluations take the same meshes.
     pub fn memory(&self, meshes: &[Mesh]) -> Occupancy {
         let graph = self.costs.workload.graph;
-        let evals = self.evals.iter().map(|eval| match eval.like {
-            Some(like) => {
-                let Mesh { first, layout } = meshes[like];
+        let evals = self.evals.iter().map(|eval| match eval.similar_call {
+            Some(index) => {
+                let Mesh { first, layout } = meshes[index];
                 placement::mesh(&graph.dag.node(eval.call.node).kind, first, layout)
             }
-            None => eval.alone,
+            None => eval.standalone_mesh,
         });
         self.occupancy(meshes, &evals.collect::<Vec<_>>())
     }
@@ -159,7 +168,7 @@ impl Calls<'_> {
     /// Peak memory under a placement.
     pub fn memory_of(&self, placement: &Placement) -> Occupancy {
         let mesh = |eval: &Eval| placement.mesh(eval.call.node).copied();
-        let evals = self.evals.iter().map(|e| mesh(e).unwrap_or(e.alone));
+        let evals = self.evals.iter().map(|e| mesh(e).unwrap_or(e.standalone_mesh));
         self.occupancy(&self.meshes(placement), &evals.collect::<Vec<_>>())
     }
 
@@ -170,64 +179,96 @@ impl Calls<'_> {
 
     /// The evaluation calls without a similar call in the step, and their meshes in a search.
     pub fn standalone_evals(&self) -> impl Iterator<Item = (NodeId, Mesh)> {
-        let alone = self.evals.iter().filter(|eval| eval.like.is_none());
-        alone.map(|eval| (eval.call.node, eval.alone))
+        let standalone = self.evals.iter().filter(|eval| eval.similar_call.is_none());
+        standalone.map(|eval| (eval.call.node, eval.standalone_mesh))
     }
 
     /// Peak memory and KV cache capacities with a given exchange of logits. `meshes` are those of the step's calls, and
     /// `evals` those of the evaluations' calls.
     pub(super) fn occupancy_with(&self, meshes: &[Mesh], evals: &[Mesh], logits: LogitsExchange) -> Occupancy {
+        let placed = self.placed_calls(meshes, evals, logits);
+        let mut ranges = self.resident_ranges(&placed);
+        for range in &mut ranges {
+            self.add_fixed_memory(range, &placed);
+        }
+
+        let CallNeeds { needs, caches, effective } = self.call_needs(&placed, &ranges, meshes);
+
+        // Calls on one device run one after another, so only the largest counts.
+        for range in &mut ranges {
+            range.add_largest(&needs);
+            let activations = &mut range.memory.activations;
+            let gathers_saves = self.costs.cluster.device.is_host() && range.devices.start == 0;
+            if gathers_saves {
+                *activations = (*activations).max(self.save_bytes(meshes));
+            }
+            *activations = activations.saturating_add(range.overhead);
+        }
+        Occupancy { ranges, caches, effective, logits }
+    }
+
+    /// Pairs each call with its mesh, and derives the weight copies and the transfers between them.
+    fn placed_calls<'a>(&'a self, meshes: &'a [Mesh], evals: &'a [Mesh], logits: LogitsExchange) -> PlacedCalls<'a> {
         let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
         let copies = self.copies(&calls);
-        let weights: Vec<CopyMemory> = copies.iter().map(|copy| self.weights(copy)).collect();
+        let weights = copies.iter().map(|copy| self.weights(copy)).collect();
+        let decodings = calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout, logits)).collect();
+        let reshardings = self.reshardings(&calls, meshes);
+        PlacedCalls { calls, decodings, copies, weights, reshardings, logits }
+    }
 
-        // Divide the devices into ranges that belong to the same meshes.
-        let mut bounds: Vec<usize> = calls
+    /// Divides the devices into ranges, and counts the weight copies that are resident on each.
+    fn resident_ranges(&self, placed: &PlacedCalls) -> Vec<RangeMemory> {
+        let mut bounds: Vec<usize> = placed
+            .calls
             .iter()
             .flat_map(|(_, mesh)| [mesh.ranks().start, mesh.ranks().end])
             .chain([0, self.costs.cluster.ranks()])
             .collect();
         bounds.sort_unstable();
         bounds.dedup();
-        let resident = |pair: &[usize]| resident(pair[0]..pair[1], &weights);
-        let mut shares: Vec<RangeMemory> = bounds.windows(2).map(resident).collect();
+        bounds.windows(2).map(|pair| resident(pair[0]..pair[1], &placed.weights)).collect()
+    }
 
+    /// Adds what a range holds throughout the run apart from weight copies: vision towers, the process's own memory,
+    /// NCCL's buffers and CUDA graphs.
+    fn add_fixed_memory(&self, range: &mut RangeMemory, placed: &PlacedCalls) {
+        let PlacedCalls { calls, decodings, copies, reshardings, logits, .. } = placed;
         let workload = &self.costs.workload;
         let device = &self.costs.cluster.device;
-        let decodings: Vec<Option<Decoding>> =
-            calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout, logits)).collect();
 
-        let reshardings = self.reshardings(&calls, meshes);
+        let rank = range.devices.start;
+        let models = copies.iter().filter(|copy| copy.mesh.ranks().contains(&rank)).map(|copy| copy.model);
+        range.memory.weights = range.memory.weights.saturating_add(memory::towers(workload, models));
 
-        // Add what else each range holds throughout the run: vision towers, NCCL's buffers and CUDA graphs.
-        for share in &mut shares {
-            let rank = share.devices.start;
-            let models = copies.iter().filter(|copy| copy.mesh.ranks().contains(&rank)).map(|copy| copy.model);
-            share.memory.weights = share.memory.weights.saturating_add(memory::towers(workload, models));
-
-            share.overhead = device.process;
-            if device.is_host() {
-                continue;
-            }
-            share.overhead += overhead::communicators(copies.iter().map(|copy| &copy.mesh), rank);
-            if logits == LogitsExchange::AllToAll {
-                let samplers = calls.iter().zip(&decodings).filter_map(|((_, mesh), decoding)| decoding.map(|_| *mesh));
-                share.overhead += overhead::logits_buffers(samplers, copies.iter().map(|copy| &copy.mesh), rank);
-            }
-
-            share.startup = share.overhead + reshardings.communicators_at_startup(rank, self.costs.cluster);
-            share.overhead += reshardings.communicators(rank, self.costs.cluster);
-            for copy in copies.iter().filter(|c| c.mesh.ranks().contains(&rank)) {
-                // The calls of one copy share their graphs.
-                let served = calls.iter().zip(&decodings);
-                let served = served.filter(|((call, mesh), _)| copy.serves(call, mesh));
-                let graphs = served.filter_map(|(_, decoding)| decoding.map(|d| d.graphs));
-                share.overhead = share.overhead.saturating_add(graphs.max().unwrap_or(0));
-            }
+        range.overhead = device.process;
+        if device.is_host() {
+            return;
+        }
+        range.overhead += overhead::communicators(copies.iter().map(|copy| &copy.mesh), rank);
+        if *logits == LogitsExchange::AllToAll {
+            let samplers = calls.iter().zip(decodings).filter_map(|((_, mesh), decoding)| decoding.map(|_| *mesh));
+            range.overhead += overhead::logits_buffers(samplers, copies.iter().map(|copy| &copy.mesh), rank);
         }
 
-        // Find what each call needs while it runs. A `generate` call sizes its KV cache from the memory that is left.
+        range.startup = range.overhead + reshardings.communicators_at_startup(rank, self.costs.cluster);
+        range.overhead += reshardings.communicators(rank, self.costs.cluster);
+        for copy in copies.iter().filter(|c| c.mesh.ranks().contains(&rank)) {
+            // The calls of one copy use the same CUDA graphs.
+            let served = calls.iter().zip(decodings);
+            let served = served.filter(|((call, mesh), _)| copy.serves(call, mesh));
+            let graphs = served.filter_map(|(_, decoding)| decoding.map(|d| d.graphs));
+            range.overhead = range.overhead.saturating_add(graphs.max().unwrap_or(0));
+        }
+    }
+
+    /// Finds what each call needs while it runs. A `generate` call sizes its KV cache from the memory that is left.
+    fn call_needs(&self, placed: &PlacedCalls, ranges: &[RangeMemory], meshes: &[Mesh]) -> CallNeeds {
+        let PlacedCalls { calls, decodings, copies, weights, reshardings, .. } = placed;
+        let workload = &self.costs.workload;
+        let device = &self.costs.cluster.device;
+
         let mut needs = vec![];
         let mut caches = BTreeMap::new();
         let mut effective = meshes.to_vec();
@@ -255,66 +296,58 @@ impl Calls<'_> {
                 need.activations = need.activations.max(state.min(memory::OPTIMIZER_BUCKETS));
             }
 
-            if let (Work::Generate(usual), Some(decoding)) = (call.work, decodings[index]) {
+            if let (Work::Generate(mean_batch), Some(decoding)) = (call.work, decodings[index]) {
                 need.frees_gradients = !device.is_host();
-                let capacity = decoding.capacity(self.cache_bytes(&shares, &need, &decoding));
+                let capacity = decoding.capacity(self.cache_bytes(ranges, &need, &decoding));
                 need.activations = need.activations.max(decoding.peak(capacity));
-                // The models of one call share a capacity.
-                let shared = &mut caches.entry(call.node.0).or_insert(decoding.budget(capacity)).capacity;
-                shared.tokens = shared.tokens.min(capacity.tokens);
-                shared.sequences = shared.sequences.min(capacity.sequences);
+                // A call with several models has one capacity, the smallest that any of them gets.
+                let call_capacity = &mut caches.entry(call.node.0).or_insert(decoding.budget(capacity)).capacity;
+                call_capacity.tokens = call_capacity.tokens.min(capacity.tokens);
+                call_capacity.sequences = call_capacity.sequences.min(capacity.sequences);
 
                 // Lower the call's `decode` if the cache holds fewer responses than it would otherwise run at once.
-                let cap = usual
+                let wanted_concurrency = mean_batch
                     .largest_share(mesh.layout.dp)
                     .in_flight(workload.graph.staleness(workload.graph.dag.node(call.node)))
                     .decoded_at_once(&mesh.layout, &workload.limits)
                     .responses();
-                let running = decoding.concurrency(capacity, &usual).filter(|n| (*n as f64) < cap);
-                if let Some((mesh, running)) = effective.get_mut(index).zip(running) {
-                    mesh.layout.decode = Some(running);
+                let concurrency =
+                    decoding.concurrency(capacity, &mean_batch).filter(|n| (*n as f64) < wanted_concurrency);
+                if let Some((mesh, concurrency)) = effective.get_mut(index).zip(concurrency) {
+                    mesh.layout.decode = Some(concurrency);
                 }
             }
 
             for (_, sync) in reshardings.syncs.iter().filter(|(reader, _)| *reader == call.node) {
-                needs.extend(shares.iter().filter_map(|share| need.of_sync(sync, &share.devices, self.costs.cluster)));
+                needs.extend(ranges.iter().filter_map(|range| need.of_sync(sync, &range.devices, self.costs.cluster)));
             }
             needs.push(need);
         }
-
-        // Calls on one device run one after another, so only the largest counts.
-        for share in &mut shares {
-            share.add_largest(&needs);
-            let activations = &mut share.memory.activations;
-            if device.is_host() && share.devices.start == 0 {
-                *activations = (*activations).max(self.save_bytes(meshes));
-            }
-            *activations = activations.saturating_add(share.overhead);
-        }
-        Occupancy { shares, caches, effective, logits }
+        CallNeeds { needs, caches, effective }
     }
 
     /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.
-    fn cache_bytes(&self, shares: &[RangeMemory], need: &CallMemory, decoding: &Decoding) -> u64 {
+    fn cache_bytes(&self, ranges: &[RangeMemory], need: &CallMemory, decoding: &Decoding) -> u64 {
         let cluster = self.costs.cluster;
         let memory = cluster.device.memory as f64;
-        let free = |share: &RangeMemory| {
-            let resident = share.memory.total() - need.freed(&share.memory);
-            let beside = [need.reloaded.total(), decoding.buffers, share.overhead];
-            memory - resident as f64 - beside.iter().map(|bytes| *bytes as f64).sum::<f64>()
+        let free = |range: &RangeMemory| {
+            let resident = range.memory.total() - need.freed(&range.memory);
+            let other_bytes = [need.reloaded.total(), decoding.buffers, range.overhead];
+            memory - resident as f64 - other_bytes.iter().map(|bytes| *bytes as f64).sum::<f64>()
         };
 
-        let of_call = shares.iter().filter(|share| need.devices.contains(&share.devices.start));
-        let min_free = of_call.map(free).fold(memory, f64::min);
+        let ranges_of_call = ranges.iter().filter(|range| need.devices.contains(&range.devices.start));
+        let min_free = ranges_of_call.map(free).fold(memory, f64::min);
         if !cluster.device.is_host() {
             return (min_free - GPU_RESERVE * memory) as u64;
         }
 
-        // Ranks on CPUs share their machine's memory: one may exceed its part where others stay below theirs.
-        let total_free: f64 = shares.iter().map(|share| free(share) * share.devices.len() as f64).sum();
-        let shared = HOST_SHARE * total_free / cluster.ranks() as f64;
-        let fits_alone = min_free >= decoding.least() as f64;
-        (if fits_alone { shared.min(min_free) } else { shared }) as u64
+        // Ranks on CPUs draw on one pool, their machine's memory. So if a rank's own part is too small for even one
+        // response, it may use memory that other ranks leave free.
+        let total_free: f64 = ranges.iter().map(|range| free(range) * range.devices.len() as f64).sum();
+        let pooled_per_rank = HOST_CACHE_FRACTION * total_free / cluster.ranks() as f64;
+        let fits_one_response = min_free >= decoding.least() as f64;
+        (if fits_one_response { pooled_per_rank.min(min_free) } else { pooled_per_rank }) as u64
     }
 
     /// Bytes per activation element. A CPU computes in f32 whatever the weights' dtype.
@@ -356,22 +389,23 @@ impl Calls<'_> {
         }
     }
 
-    /// Bytes that saving takes: rank 0 gathers a trained model that it does not hold whole, and copies one matrix at a time.
+    /// Bytes that saving takes on rank 0. It gathers a trained model unless it holds all of it, and then copies one
+    /// matrix at a time. The embedding table stands for the largest matrix.
     fn save_bytes(&self, meshes: &[Mesh]) -> u64 {
         let trained = self.all.iter().zip(meshes).filter(|(call, _)| call.trains());
         let needs = trained.filter_map(|(call, mesh)| {
             let model = call.model?;
             let Layout { tp, pp, zero, .. } = mesh.layout;
-            let is_whole = mesh.first == 0 && tp * pp == 1 && zero < 3;
+            let rank_0_has_model = mesh.first == 0 && tp * pp == 1 && zero < 3;
             let shape = &self.costs.workload.shapes[model.0 as usize];
-            let table = shape.vocab as f64 * shape.hidden as f64 / shape.parameters() as f64;
-            let gathered = if is_whole { 0.0 } else { 1.0 };
-            Some(self.bytes(model) * (table + gathered))
+            let embedding_fraction = shape.vocab as f64 * shape.hidden as f64 / shape.parameters() as f64;
+            let gathered_fraction = if rank_0_has_model { 0.0 } else { 1.0 };
+            Some(self.bytes(model) * (embedding_fraction + gathered_fraction))
         });
         needs.fold(0.0, f64::max) as u64
     }
 
-    /// All weight copies; calls with the same sharding share one.
+    /// All weight copies; calls with the same sharding use the same copy.
     fn copies(&self, calls: &[(&Call, &Mesh)]) -> Vec<PlacedCopy> {
         let mut copies: Vec<PlacedCopy> = vec![];
         for (call, mesh) in calls {
@@ -387,19 +421,19 @@ impl Calls<'_> {
                     let offload = known.mesh.layout.offload.or(mesh.layout.offload);
                     known.mesh.layout.offload = offload;
                 }
-                None => copies.push(PlacedCopy { model, mesh: **mesh, role, late: call.late }),
+                None => copies.push(PlacedCopy { model, mesh: **mesh, role, is_stale: call.late }),
             }
         }
 
         for (model, _) in &self.emas {
-            if let Some(first) = copies.iter_mut().find(|c| c.model == *model && !c.late) {
+            if let Some(first) = copies.iter_mut().find(|c| c.model == *model && !c.is_stale) {
                 first.role = Role::Ema;
             }
         }
 
         let workload = &self.costs.workload;
-        // Copies with the same sharding share a frozen LoRA base, which is counted with the trained one, or else with the
-        // first.
+        // LoRA copies with the same sharding use a single frozen base. Count it once: with the trained copy if there is
+        // one, and otherwise with the first copy.
         let base = |copy: &PlacedCopy| {
             let layout = crate::copies::storage_layout(workload.graph, copy.model, copy.mesh.layout);
             let origin = workload.graph.head(copy.model);
@@ -419,6 +453,26 @@ impl Calls<'_> {
         }
         copies
     }
+}
+
+/// The calls of a plan on their meshes, and what follows from that placement.
+struct PlacedCalls<'a> {
+    /// The calls of the step, followed by those of the evaluations.
+    calls: Vec<(&'a Call, &'a Mesh)>,
+    /// For each of `calls`, its memory for decoding, if it decodes.
+    decodings: Vec<Option<Decoding>>,
+    copies: Vec<PlacedCopy>,
+    /// The memory of each of `copies`.
+    weights: Vec<CopyMemory>,
+    reshardings: Reshardings,
+    logits: LogitsExchange,
+}
+
+/// The memory that all calls need while they run. `caches` and `effective` are as in [`Occupancy`].
+struct CallNeeds {
+    needs: Vec<CallMemory>,
+    caches: BTreeMap<u32, CacheBudget>,
+    effective: Vec<Mesh>,
 }
 
 /// The memory of a weight copy on each of its devices.
@@ -478,9 +532,9 @@ impl RangeMemory {
     /// Adds the call on these devices that needs most beyond the resident memory.
     fn add_largest(&mut self, needs: &[CallMemory]) {
         let on_devices = needs.iter().filter(|need| need.devices.contains(&self.devices.start));
-        let beyond = on_devices.map(|need| (need, need.activations.saturating_sub(need.freed(&self.memory))));
+        let extra_bytes = on_devices.map(|need| (need, need.activations.saturating_sub(need.freed(&self.memory))));
         if let Some((need, activations)) =
-            beyond.max_by_key(|(need, activations)| activations.saturating_add(need.reloaded.total()))
+            extra_bytes.max_by_key(|(need, activations)| activations.saturating_add(need.reloaded.total()))
         {
             self.memory.weights += need.reloaded.weights;
             self.memory.optimizer += need.reloaded.optimizer;
