@@ -143,8 +143,8 @@ impl ImageReader<'_> {
     /// the images of an undeclared column `image` or `images` are inserted too.
     pub fn conversation(&self, chat: Conversation) -> Result<Conversation> {
         let chat = self.with_parts(chat)?;
-        let exchange = self.row.part.as_ref().and_then(|part| forms::exchange(&part.data, self.source));
-        let Some(((source, images), [prompt, response])) = self.row.implicit_images().zip(exchange) else {
+        let column_pair = self.row.part.as_ref().and_then(|part| forms::prompt_and_response(&part.data, self.source));
+        let Some(((source, images), [prompt, response])) = self.row.implicit_images().zip(column_pair) else {
             return Ok(chat);
         };
 

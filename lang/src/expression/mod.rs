@@ -1,7 +1,12 @@
 //! Pure expressions over given inputs, outside a run: those of `rlhf eval`, and the examples in comments.
 //!
-//! Inputs are nested lists. An axis whose lists differ in length is a *sequence* (or *ragged*) axis, like the tokens of
-//! responses. An axis of uniform length could be a sequence or a fixed-size group, and its use decides which.
+//! Inputs are nested lists, with one axis per level of nesting. An axis is of one of two kinds:
+//!
+//! * a *sequence* axis ([`AxisSize::Ragged`]), whose lists may differ in length, like the tokens of responses;
+//! * a *fixed* axis ([`AxisSize::Fixed`]), whose lists all have one length, like the responses of a group.
+//!
+//! The inner axis of `[[1, 2], [3]]` must be a sequence. That of `[[1, 2], [3, 4]]` could be either kind, and the
+//! expression's use of it decides.
 
 pub mod example;
 mod input;
@@ -16,6 +21,9 @@ use crate::source::{FileId, Source, Sources, Span};
 use crate::syntax::ast::{self, ItemKind};
 
 pub use input::InputValue;
+
+/// The length limit of a sequence axis whose lengths are not known at compile time.
+const UNLIMITED_LENGTH: usize = usize::MAX >> 1;
 
 /// A value given to an expression on the command line.
 #[derive(Clone, Debug)]
@@ -39,7 +47,7 @@ pub struct Expression {
 }
 
 impl Expression {
-    /// The graph in one iteration of a run.
+    /// A copy of the graph in which `iteration` and `iterations` are replaced by the given numbers.
     pub fn in_iteration(&self, iteration: f64, iterations: f64) -> Graph {
         let mut graph = self.graph.clone();
         for expr in &mut graph.exprs {
@@ -52,7 +60,10 @@ impl Expression {
         graph
     }
 
-    /// Treats the nones of the inputs `scores` as a run treats unscored responses. The inputs `trained` have a gradient.
+    /// Rewrites the expression to leave out unscored responses, as a run does: reductions skip them, and operations
+    /// with a gradient give 0 for them.
+    ///
+    /// `scores` lists the inputs in which `none` marks an unscored response. `trained` lists those with a gradient.
     pub fn mask_unscored(&mut self, scores: BTreeSet<ValueId>, trained: BTreeSet<ValueId>) {
         self.value = crate::sema::unscored::with_masks(&mut self.graph, self.value, scores, trained);
     }
@@ -64,7 +75,7 @@ pub type Errors = (Sources, Vec<Diagnostic>);
 /// Compiles one pure expression over inputs.
 ///
 /// `uses` are modules (`std.ppo`) or files, all of whose functions are in scope. A sequence operator
-/// over an axis of uniform length makes that axis a response axis.
+/// over an axis of uniform length makes that axis a sequence axis.
 pub fn compile_expression(
     text: &str,
     uses: &[String],
@@ -106,31 +117,33 @@ struct Context<'a> {
     load: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// How `index` interprets an input's axis of uniform length: as tokens, or as a group.
+/// The kind of axis that the built-in `index(A)` takes `A` for, if all of the input's lists along `A` have one length.
+/// `index` accepts both kinds, so its use does not decide between them.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum IndexedAxis {
-    Tokens,
+    Sequence,
     #[default]
-    Group,
+    Fixed,
 }
 
 impl Context<'_> {
-    /// Compiles with `index` over tokens, and if that fails, over a group. If both fail, returns the first errors.
+    /// Compiles with the axis of `index` as a sequence, and if that fails, as a fixed axis. If both attempts fail,
+    /// returns the errors of the first.
     fn compile(&self, text: &str) -> Result<Expression, Errors> {
-        let along_tokens = self.compile_with(text, IndexedAxis::Tokens);
-        along_tokens.or_else(|errors| self.compile_with(text, IndexedAxis::Group).map_err(|_| errors))
+        let as_sequence = self.compile_with(text, IndexedAxis::Sequence);
+        as_sequence.or_else(|errors| self.compile_with(text, IndexedAxis::Fixed).map_err(|_| errors))
     }
 
-    /// Compiles repeatedly, to find out which axes are sequences. An axis of uniform length starts as fixed-size.
+    /// Compiles repeatedly, to find out which axes are sequences. An axis of uniform length starts as fixed.
     /// Lowering lists in `sema.sequences` those that have to be sequences, and the next attempt declares them so.
     fn compile_with(&self, text: &str, indexed_axis: IndexedAxis) -> Result<Expression, Errors> {
-        let mut ragged: Vec<String> = vec![];
+        let mut sequence_axes: Vec<String> = vec![];
         // Each retry turns at least one more axis into a sequence, so the number of axes bounds the retries.
         for _ in 0..=self.inputs.iter().map(|input| input.axes.len()).sum::<usize>() {
             let mut sema = Sema::new("expression", self.load);
             sema.is_standalone = true;
             sema.indexed_axis = indexed_axis;
-            let value = self.lower(&mut sema, text, &ragged);
+            let value = self.lower(&mut sema, text, &sequence_axes);
 
             if sema.sequences.is_empty() {
                 return match value {
@@ -138,13 +151,13 @@ impl Context<'_> {
                     _ => Err((sema.sources, sema.diagnostics)),
                 };
             }
-            ragged.extend(sema.sequences.iter().map(|axis| sema.graph.axis(*axis).name.clone()));
+            sequence_axes.extend(sema.sequences.iter().map(|axis| sema.graph.axis(*axis).name.clone()));
         }
         Err((Sources::default(), vec![]))
     }
 
     /// Brings the program, the imports and the inputs into scope, then parses and lowers the expression.
-    fn lower(&self, sema: &mut Sema, text: &str, ragged: &[String]) -> Option<ExprRef> {
+    fn lower(&self, sema: &mut Sema, text: &str, sequence_axes: &[String]) -> Option<ExprRef> {
         // The expression is file 0, so that errors in functions are reported at its calls. The program is module 0.
         let id = sema.sources.add(Source::new("expression", text));
         let text_span = Span::new(id, 0, text.len());
@@ -163,7 +176,7 @@ impl Context<'_> {
         let (parsed, diagnostics) = crate::syntax::parse_expression(id, text);
         sema.diagnostics.extend(diagnostics);
         let mut env = Env::of(module);
-        declare_inputs(sema, &mut env, self.inputs, ragged, text_span)?;
+        declare_inputs(sema, &mut env, self.inputs, sequence_axes, text_span)?;
         let value = sema.val(&parsed, &mut env).and_then(|val| match val {
             Val::Prompt(messages) => Some(messages),
             val => sema.as_expr(val, &parsed),
@@ -176,17 +189,23 @@ impl Context<'_> {
 }
 
 /// Declares each input as a value, and each of its axes as a name.
-fn declare_inputs(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], text_span: Span) -> Option<()> {
+fn declare_inputs(
+    sema: &mut Sema,
+    env: &mut Env,
+    inputs: &[Input],
+    sequence_axes: &[String],
+    text_span: Span,
+) -> Option<()> {
     for input in inputs {
         let name = ast::Name { text: input.name.clone(), span: text_span };
         let mut axes: Vec<AxisId> = vec![];
         for (index, (axis, length)) in input.axes.iter().enumerate() {
             let is_last = index + 1 == input.axes.len();
-            let is_sequence = length.is_none() || ragged.contains(axis);
+            let is_sequence = length.is_none() || sequence_axes.contains(axis);
             let size = match length {
                 Some(n) if !is_sequence => AxisSize::Fixed(*n),
                 Some(n) => AxisSize::Ragged(*n),
-                None => AxisSize::Ragged(usize::MAX >> 1),
+                None => AxisSize::Ragged(UNLIMITED_LENGTH),
             };
 
             if is_sequence && !is_last {

@@ -384,7 +384,7 @@ impl Sema<'_> {
                 return Some(axis);
             }
 
-            if self.is_group_axis(axis) && self.indexed_axis == IndexedAxis::Group {
+            if self.is_group_axis(axis) && self.indexed_axis == IndexedAxis::Fixed {
                 return Some(axis);
             }
         }

@@ -52,7 +52,7 @@ pub(crate) fn normalize(data: &Data, row: &mut Map<String, Json>, reading: &mut 
 /// Converts the floats that may become a prompt or a response to text, as the raw JSON `line` spells them: `1.50`.
 pub(crate) fn spell_numbers(data: &Data, row: &mut Map<String, Json>, line: Option<&str>) {
     for (name, cell) in row.iter_mut().filter(|(_, cell)| cell.is_f64()) {
-        let is_answer = source(data, "completion").is_some()
+        let is_answer = declares_completion(data)
             && COMPLETIONS.iter().any(|answer| is_same_name(name, answer))
             && !is_declared(data, name);
         if (is_answer || is_normal(data, name))
@@ -86,44 +86,59 @@ pub(crate) fn is_mapped_addition(data: &Data, name: &str) -> bool {
 /// Whether a column of the file is one by which a form is recognized.
 pub(crate) fn is_leading_column(data: &Data, name: &str) -> bool {
     let mut leading = FORMS.iter().map(|form| &form.column).chain(CHOSEN);
-    source(data, "prompt").is_some() && leading.any(|column| is_same_name(name, column))
+    uses_forms(data) && leading.any(|column| is_same_name(name, column))
 }
 
-/// Whether a form may read a column that is not declared as messages, which can hold images.
+/// Whether a form may take a list of messages from the column `name`, even if the program does not declare that
+/// column. Such a column can contain images.
 pub(crate) fn may_hold_messages(data: &Data, name: &str) -> bool {
     let conversations = FORMS.iter().filter(|form| form.layout == Layout::Conversation).map(|form| &form.column);
-    source(data, "prompt").is_some()
-        && conversations.chain(CHOSEN).chain(REJECTED).any(|column| is_same_name(name, column))
+    uses_forms(data) && conversations.chain(CHOSEN).chain(REJECTED).any(|column| is_same_name(name, column))
 }
 
-/// Whether a form may read a column of the file that is not declared.
+/// Whether a form may read the column `name`, even if the program does not declare it.
 pub(crate) fn may_read(data: &Data, name: &str) -> bool {
     let others = [COMPLETIONS, REJECTED, LABELS, INPUTS, SYSTEMS, HISTORY];
-    is_leading_column(data, name)
-        || source(data, "prompt").is_some() && others.into_iter().flatten().any(|column| is_same_name(name, column))
+    let is_other_column = others.into_iter().flatten().any(|column| is_same_name(name, column));
+    is_leading_column(data, name) || (uses_forms(data) && is_other_column)
 }
 
-/// Whether a form may read a column of a file that also has all declared ones.
+/// Like [`may_read`], for a file that already has every column that the program declares. Only two kinds of further
+/// columns can matter then: additions to the prompt, and columns that replace a null completion.
 pub(crate) fn may_read_beside_declared(data: &Data, name: &str) -> bool {
     let is_addition = [INPUTS, SYSTEMS, HISTORY].into_iter().flatten().any(|column| is_same_name(name, column));
-    // Merged datasets have a null completion in the rows of another form.
-    is_addition && source(data, "prompt").is_some()
-        || source(data, "completion").is_some() && is_leading_column(data, name)
+    // A dataset that was merged from several forms has rows whose `completion` is null. Their text is in the leading
+    // column of another form, such as `messages`.
+    let may_replace_completion = declares_completion(data) && is_leading_column(data, name);
+    (uses_forms(data) && is_addition) || may_replace_completion
 }
 
 /// The columns whose images go into the prompt without a declaration, in the order of precedence.
 pub(crate) fn image_columns(data: &Data) -> &'static [&'static str] {
     let has_declared_images = data.has_images() || IMAGES.iter().any(|name| is_declared(data, name));
-    if source(data, "prompt").is_some() && !has_declared_images { &IMAGES } else { &[] }
+    if uses_forms(data) && !has_declared_images { &IMAGES } else { &[] }
 }
 
-/// The names in the file of the `[prompt, response]` pair to which `column` belongs. A response is paired with the
-/// prompt, and the prompt with the first declared response. `None` if `column` is neither.
-pub(crate) fn exchange<'d>(data: &'d Data, column: &str) -> Option<[Option<&'d str>; 2]> {
+/// The file's names for the `[prompt, response]` pair of columns to which `column` belongs, or `None` if it is neither
+/// a prompt nor a response.
+///
+/// For example, `rejected` gives `[prompt, rejected]`. The prompt itself is paired with the first of `completion`,
+/// `chosen` and `rejected` that the program declares.
+pub(crate) fn prompt_and_response<'d>(data: &'d Data, column: &str) -> Option<[Option<&'d str>; 2]> {
     let [prompt, responses @ ..] = NORMAL.map(|name| source(data, name));
     let is_prompt = prompt == Some(column);
     let response = responses.into_iter().flatten().find(|response| is_prompt || *response == column);
     (is_prompt || response.is_some()).then_some([prompt, response])
+}
+
+/// Whether the dataset's rows are converted to the normal form: it has `trl:`, and declares `prompt: chat`.
+fn uses_forms(data: &Data) -> bool {
+    column(data, "prompt").is_some()
+}
+
+/// Whether the dataset has `trl:`, and declares `completion: chat`.
+fn declares_completion(data: &Data) -> bool {
+    column(data, "completion").is_some()
 }
 
 /// The declaration of a column of the normal form.

@@ -1,6 +1,9 @@
 //! Looks inside an iteration: checks assertions, explains numbers that are not finite, and records batches.
 //!
-//! Everything here is collective over a section, and reads copies of the frame, so it changes no number of the run.
+//! A *record* is a JSON file with the values of one batch. It is written for `--inspect`, and after a failure.
+//!
+//! Everything here is collective over a section, the ranks that run the same calls. It reads copies of the frame, which
+//! holds the iteration's values, so it changes no number of the run.
 
 mod assertions;
 mod failure;
@@ -36,7 +39,8 @@ pub struct InspectedUpdate<'a> {
     pub rows: &'a BatchRows,
     /// For each forward call, the positions in the minibatch that it has computed.
     pub computed: Vec<BTreeSet<usize>>,
-    /// The minibatch's values with the model's outputs, detached and on the holders of their responses.
+    /// The values of the minibatch, including the model's outputs. The outputs are detached from autograd, and each is
+    /// on the rank that holds its response.
     pub env: Env,
 }
 
@@ -47,7 +51,8 @@ impl InspectedUpdate<'_> {
         graph.depends_on(&outputs.map(|(_, id)| *id).collect(), Expr::differentiable_args)
     }
 
-    /// The expressions by which the loss reads the model's outputs, other than distributions.
+    /// The subexpressions of the loss that are outputs of the model, such as `logp(policy, roll)`. Distributions over
+    /// the whole vocabulary are left out.
     fn outputs_in_loss(&self, graph: &Graph) -> Vec<ExprRef> {
         let outputs = self.train.forwards.iter().flat_map(|forward| &forward.outputs);
         let outputs = outputs.filter(|(_, id)| !self.env.distributions.contains_key(id));
@@ -56,7 +61,7 @@ impl InspectedUpdate<'_> {
     }
 }
 
-/// The batch of a record.
+/// A batch to be recorded: the iteration's values, and the update in progress if there is one.
 pub struct InspectedBatch<'a> {
     pub frame: &'a Frame,
     /// The model that is to be updated.
@@ -64,7 +69,8 @@ pub struct InspectedBatch<'a> {
     pub update: Option<&'a InspectedUpdate<'a>>,
 }
 
-/// Whether values are real. The values of a rank with fake peers are neither checked nor recorded.
+/// Whether the run computes meaningful values. Under `--only-rank`, a single rank runs against fake peers, so its
+/// values mean nothing, and are neither checked nor recorded.
 pub fn has_real_values(setup: &Setup) -> bool {
     setup.job.only_rank.is_none()
 }
@@ -74,7 +80,10 @@ pub fn is_due(setup: &Setup, iteration: usize) -> bool {
     has_real_values(setup) && setup.job.inspect.contains(&iteration)
 }
 
-/// Writes the record of a batch, if `writer` is the first rank of this section. A record that cannot be made is a warning.
+/// Records a batch. The section whose first rank is `writer` builds the record, and `writer` writes the file. The ranks
+/// of other sections do nothing.
+///
+/// A failure to record is only a warning, unless communication with another rank has failed.
 pub fn record(setup: &Setup, batch: &InspectedBatch, failure: Option<&Failure>, writer: usize) -> Result<()> {
     if setup.program.section(setup.rank).start != writer {
         return Ok(());
@@ -87,15 +96,15 @@ pub fn record(setup: &Setup, batch: &InspectedBatch, failure: Option<&Failure>, 
         if setup.rank == writer {
             let path = Path::new(&setup.job.out).join(record.file_name());
             let json = serde_json::to_string(&record).map_err(std::io::Error::from)?;
-            let json = secrets::mask_known_in_json(&reference::shown(&json));
-            disk::put(&path, rlhf_text::big_integers::unwrap(&json).as_bytes())?;
+            disk::put(&path, for_readers(&json).as_bytes())?;
             events::emit(Event::Recorded { iteration, path: path.display().to_string() });
         }
         Ok(())
     });
 
+    let is_communication_failure = |fault: &Fault| fault.lost.is_some();
     match written {
-        Err(fault) if fault.lost.is_none() => {
+        Err(fault) if !is_communication_failure(&fault) => {
             setup.warn_once_by(
                 writer,
                 Fault::new(format!("the batch of iteration {iteration} cannot be recorded: {fault}")),
@@ -104,4 +113,11 @@ pub fn record(setup: &Setup, batch: &InspectedBatch, failure: Option<&Failure>, 
         }
         written => written,
     }
+}
+
+/// Prepares a record's JSON for its readers: shows each image as `<image DIGEST>`, masks secrets, and turns big
+/// integers from their internal wrapper objects back into numbers.
+fn for_readers(json: &str) -> String {
+    let masked = secrets::mask_known_in_json(&reference::shown(json));
+    rlhf_text::big_integers::unwrap(&masked).into_owned()
 }

@@ -16,8 +16,10 @@ use crate::value::{Value, gather_json};
 /// Images of a sample that get a thumbnail.
 const MAX_THUMBNAILS: usize = 4;
 
-/// The lines of the first responses of every rollout that the step sampled, on the first rank of the section. Their holders make
-/// them. Collective.
+/// This iteration's lines of `samples.jsonl`: the first [`LOGGED_SAMPLES`] responses of each `generate` call of the step.
+///
+/// All ranks of a section must call this together. Each formats the responses that it holds, and the section's first
+/// rank gathers and returns all lines.
 pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     let graph = setup.graph;
     let mut lines = vec![];
@@ -47,7 +49,7 @@ pub(super) struct CallSamples<'a> {
     name: &'a str,
     prompt: ExprRef,
     pub rollout: &'a Rollout,
-    /// The dataset's row of each prompt.
+    /// For each prompt, the dataset row that it comes from.
     rows: Vec<usize>,
     /// The reward of each response; empty if the program has none.
     rewards: Vec<f64>,
@@ -68,18 +70,19 @@ impl<'a> CallSamples<'a> {
         Ok(Some(CallSamples { setup, frame, name: &node.name, prompt, rollout, rows, rewards }))
     }
 
-    /// The dataset's row of a response.
+    /// The dataset row that the response at `index` comes from.
     pub fn row(&self, index: usize) -> usize {
-        let group = self.rollout.infos.len() / self.rows.len().max(1);
-        self.rows[index / group]
+        let responses_per_prompt = self.rollout.infos.len() / self.rows.len().max(1);
+        self.rows[index / responses_per_prompt]
     }
 
-    /// The line of a response that this rank holds.
+    /// Formats the response at `index` as a line of JSON. This rank must hold the response.
     pub fn line(&self, index: usize, thumbnails: &mut Thumbnails) -> Result<String> {
         let CallSamples { setup, frame, rollout, .. } = *self;
         let graph = setup.graph;
-        let batch = frame.env.shapes.length(graph.rollout(rollout.id).rows)?;
-        let per_row = rollout.infos.len() / batch.max(1);
+        // A row can have several prompts. A sample is numbered among the responses to all prompts of its row.
+        let batch_rows = frame.env.shapes.length(graph.rollout(rollout.id).rows)?;
+        let responses_per_row = rollout.infos.len() / batch_rows.max(1);
 
         let response = rollout.held(index)?;
         let episode = response.episode.as_ref();
@@ -92,7 +95,7 @@ impl<'a> CallSamples<'a> {
             iteration: frame.iteration,
             call: self.name,
             row: self.row(index),
-            sample: index % per_row.max(1),
+            sample: index % responses_per_row.max(1),
             prompt: match episode {
                 Some(_) => serde_json::json!(rollout.chat(index)),
                 None => prompt_json(graph, self.prompt, &rollout.chats[index]),

@@ -135,7 +135,7 @@ impl Setup<'_> {
         let usual = [
             clause("trained without", &self.unused_dropout(id, dir)?, SHOWN_SETTINGS),
             clause("unused generation settings", &generation, SHOWN_SETTINGS),
-            clause("unused multi-token prediction tensors", &leftovers.mtp, 1),
+            clause("unused multi-token prediction tensors", &leftovers.multi_token_prediction, 1),
         ];
         Ok(Clauses {
             unexpected: unexpected.into_iter().flatten().collect(),

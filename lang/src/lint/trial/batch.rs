@@ -36,7 +36,7 @@ pub(super) struct Batch {
     /// Whether all other numbers and conditions differ between responses too.
     pub is_noisy: bool,
     /// Whether `rows` keeps every row.
-    pub is_unfiltered: bool,
+    pub keeps_all_rows: bool,
 }
 
 impl Batch {

@@ -2,23 +2,28 @@
 //!
 //! A synthetic response has three positions, which stand for tokens or for turns. A trial raises a reward or a value
 //! estimate in the *better* responses, often at one position only. The *credit* of a position is how much more training
-//! then reinforces it in the better responses than in the rest of their group.
+//! then reinforces it in the better responses than in the rest of their group. The *subject* is the rollout whose
+//! responses are compared.
 
 use super::batch::Batch;
 use super::direction::Ranking;
 use super::effect::Effect;
 use super::evaluation::{Evaluation, ZERO};
-use super::loss::Role;
+use super::loss::{Output, Role};
 use super::shape::DimKind;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, ForwardOutput, Op};
 
 const USE_RETURNS: &str = "`suffix_sum` gives each token or turn the rewards that follow it";
+/// A critic's value estimate on a worse and on a better response.
+const VALUE_LEVELS: [f64; 2] = [0.5, 0.6];
 
 pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
-    let loss = ranking.loss;
-    // The steps that a rollout branches from are not its own turns.
-    if loss.analysis.graph.steps(loss.analysis.graph.rollout(ranking.subject.rollout).rows).is_some() {
+    let graph = &ranking.loss.analysis.graph;
+    // A rollout can branch off from each step of earlier responses. Those steps are then its rows, not its own turns,
+    // so these trials do not apply.
+    let branches_from_steps = graph.steps(graph.rollout(ranking.subject.rollout).rows).is_some();
+    if branches_from_steps {
         return None;
     }
     misplaced_values(ranking).or_else(|| misplaced_rewards(ranking))
@@ -27,17 +32,18 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
 /// M145 for a loss that credits a token with the value estimates of earlier tokens.
 fn misplaced_values(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
-    let critics = loss.outputs().filter(|(_, output)| {
-        output.kind == ForwardOutput::Value && !output.is_live && output.source == ranking.subject.rollout
-    });
+    let critic_values = loss
+        .outputs()
+        .filter(|(_, output)| is_detached_value(output) && output.source == ranking.subject.rollout)
+        .map(|(estimate, _)| (estimate, VALUE_LEVELS));
     // Without a critic, a program can estimate a step's value by the rewards of further rollouts from that step.
-    let estimates = ranking
+    let monte_carlo_values = ranking
         .with_effect(Effect::Lowers)
-        .filter(|signal| is_sequence(ranking, signal.expr) && !ranking.is_direct(*signal));
+        .filter(|signal| is_sequence(ranking, signal.expr) && !ranking.judges_subject(*signal))
+        .map(|signal| (signal.expr, signal.levels));
 
-    for (e, levels) in critics.map(|(e, _)| (e, [0.5, 0.6])).chain(estimates.map(|signal| (signal.expr, signal.levels)))
-    {
-        let batch = Batch::differing(ranking.subject, e, levels);
+    for (estimate, levels) in critic_values.chain(monte_carlo_values) {
+        let batch = Batch::differing(ranking.subject, estimate, levels);
         // Raise only the first value. If that value is every token's baseline, all credits fall equally, which is fine.
         // A fall that fades along the response shows that temporal differences are accumulated forwards.
         let has_fading_penalty = |pass: &mut Evaluation| {
@@ -45,12 +51,13 @@ fn misplaced_values(ranking: &Ranking) -> Option<Diagnostic> {
             first < middle - ZERO && middle < last - ZERO && last < -ZERO
         };
         if loss.always(&Batch { turn: Some(0), ..batch.clone() }, has_fading_penalty) {
-            let diagnostic = warning(ranking, e, "this credits each token with the temporal differences before it");
+            let diagnostic =
+                warning(ranking, estimate, "this credits each token with the temporal differences before it");
             return Some(diagnostic.help(USE_RETURNS));
         }
 
         if looks_back(ranking, batch) {
-            let diagnostic = warning(ranking, e, "this credits each token with the value before it");
+            let diagnostic = warning(ranking, estimate, "this credits each token with the value before it");
             return Some(diagnostic.help("a temporal difference takes the next value, `shift(v, T, by: -1)`"));
         }
     }
@@ -62,9 +69,9 @@ fn misplaced_rewards(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     // A critic or rewards per step can pass the final reward on to earlier tokens.
     let has_dense_credit = loss.parts.iter().any(|(e, part)| match &part.role {
-        Role::Output(output) if output.kind == ForwardOutput::Value && !output.is_live => {
+        Role::Output(output) if is_detached_value(output) => {
             let batch =
-                Batch { turn: Some(1), is_unfiltered: true, ..Batch::differing(ranking.subject, *e, [0.5, 0.6]) };
+                Batch { turn: Some(1), keeps_all_rows: true, ..Batch::differing(ranking.subject, *e, VALUE_LEVELS) };
             loss.measure(&batch, |pass| pass.credit()[0].abs() + pass.credit()[2].abs()) != Effect::Flat
         }
         Role::Signal(..) | Role::Turn => is_sequence(ranking, *e),
@@ -93,7 +100,7 @@ fn misplaced_rewards(ranking: &Ranking) -> Option<Diagnostic> {
 
 /// Whether a gain in the middle turn counts more for the turn after it than for the turn before it.
 fn looks_back(ranking: &Ranking, batch: Batch) -> bool {
-    let gain_at = |turn| Batch { turn: Some(turn), is_unfiltered: true, ..batch.clone() };
+    let gain_at = |turn| Batch { turn: Some(turn), keeps_all_rows: true, ..batch.clone() };
     let favours_later = |pass: &mut Evaluation| {
         let [first, _, last] = pass.credit();
         last > first.max(0.0) + ZERO
@@ -114,6 +121,11 @@ fn warning(ranking: &Ranking, source: ExprRef, message: &str) -> Diagnostic {
         Some(e) => Diagnostic::warning(Code::FailedTrial, analysis.program_span(e), message),
         None => ranking.warning(message, source),
     }
+}
+
+/// Whether an output is a critic's value that is computed outside this `train` block, and so has no gradient.
+fn is_detached_value(output: &Output) -> bool {
+    output.kind == ForwardOutput::Value && !output.is_live
 }
 
 /// Whether an expression has one value per token or turn.

@@ -24,7 +24,7 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
 
     // Sets every value to `error`. The effect is `Raises` if training moves the values back towards 0.
     let correction = |error: f64, states: Vec<_>| {
-        let batch = Batch { fixed: [all_values_at(error), states].concat(), is_unfiltered: true, ..Batch::default() };
+        let batch = Batch { fixed: [all_values_at(error), states].concat(), keeps_all_rows: true, ..Batch::default() };
         loss.measure(&batch, |pass| pass.trained().iter().map(|x| -x.update * error.signum()).sum())
     };
     let persists = |error| matches!(correction(error, vec![]), Effect::Flat | Effect::Lowers);
@@ -39,7 +39,7 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     // The return of the last token does not depend on what the critic predicted there.
     let batch = Batch {
         fixed: all_values_at(0.5),
-        is_unfiltered: true,
+        keeps_all_rows: true,
         ..Batch::differing(ranking.subject, old, [0.5, 0.501])
     };
     if loss.always(&batch, |pass| pass.credit()[SIZE - 1] < -ZERO) {

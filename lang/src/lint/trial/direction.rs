@@ -51,7 +51,7 @@ impl<'a> Ranking<'a> {
     /// parsed from a later response, such as a judge's verdict.
     pub fn is_reward(&self, signal: Signal) -> bool {
         let op = &self.loss.analysis.graph.expr(signal.expr).op;
-        let is_verdict = matches!(op, Op::OnText(TextOp::Number | TextOp::LastNumber)) && !self.is_direct(signal);
+        let is_verdict = matches!(op, Op::OnText(TextOp::Number | TextOp::LastNumber)) && !self.judges_subject(signal);
         signal.kind >= SignalKind::Rule || is_verdict
     }
 
@@ -69,7 +69,7 @@ impl<'a> Ranking<'a> {
     }
 
     /// Whether a signal judges the subject's responses themselves, and no later ones.
-    pub fn is_direct(&self, signal: Signal) -> bool {
+    pub fn judges_subject(&self, signal: Signal) -> bool {
         self.loss.signals.inputs(signal.expr).rollouts.last() == Some(&self.subject.rollout)
     }
 
@@ -142,10 +142,11 @@ pub(super) fn reversed(ranking: &Ranking, rankings: &[Ranking]) -> Option<Diagno
         let mut raised = ranking.with_effect(Effect::Raises).chain(ranking.with_effect(Effect::Unknown));
 
         // The direction of an environment's reward or of a correct answer is certain.
-        if signal.kind >= SignalKind::Episode && is_policy(&ranking) && ranking.is_direct(*signal) && !has_opponent {
+        if signal.kind >= SignalKind::Episode && is_policy(&ranking) && ranking.judges_subject(*signal) && !has_opponent
+        {
             // Beside another reward, a match can be a penalty, as for a forbidden word.
             return !raised.any(|other| {
-                other.kind >= SignalKind::External && ranking.is_direct(other) && !ranking.is_cost(other)
+                other.kind >= SignalKind::External && ranking.judges_subject(other) && !ranking.is_cost(other)
             });
         }
 
@@ -182,14 +183,14 @@ pub(super) fn truncation(ranking: &Ranking) -> Option<Diagnostic> {
     // Whether `e` is the length, and a longer response is favoured at the limit but not far below it.
     let pays_only_near_limit = |e: &ExprRef| {
         let effect =
-            |lengths| loss.effect(&Batch { is_unfiltered: true, ..Batch::differing(ranking.subject, *e, lengths) });
+            |lengths| loss.effect(&Batch { keeps_all_rows: true, ..Batch::differing(ranking.subject, *e, lengths) });
         graph.expr(*e).op == Op::Len(tokens)
             && effect([limit, limit - 1.0]) == Effect::Lowers
             && effect([1.0, limit / 4.0]) == Effect::Flat
     };
 
     let unfinished = ranking.with_effect(Effect::Lowers).find(|signal| {
-        signal.kind == SignalKind::Completion && ranking.is_direct(*signal) && !ranking.is_factor(signal.expr)
+        signal.kind == SignalKind::Completion && ranking.judges_subject(*signal) && !ranking.is_factor(signal.expr)
     });
     let e = unfinished.map(|signal| signal.expr).or_else(|| loss.parts.keys().copied().find(pays_only_near_limit))?;
 

@@ -256,7 +256,7 @@ impl<'a> Evaluation<'a> {
     }
 
     fn is_selected(&self, condition: ExprRef) -> bool {
-        self.batch.is_unfiltered || self.read(condition).is_some_and(|holds| holds.value != 0.0)
+        self.batch.keeps_all_rows || self.read(condition).is_some_and(|holds| holds.value != 0.0)
     }
 
     fn binary(&mut self, op: Binary, x: Option<Scalar>, y: Option<Scalar>) -> Option<Scalar> {

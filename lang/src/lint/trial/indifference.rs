@@ -31,7 +31,7 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     joint.perturbed.extend(ranking.effects.iter().map(|(other, _)| (other.expr, other.levels)));
 
     let is_in_loss = loss.dependents(|e, _| e == signal.expr).contains(&loss.train.loss);
-    let help = match loss.effect(&Batch { is_unfiltered: true, ..batch.clone() }) {
+    let help = match loss.effect(&Batch { keeps_all_rows: true, ..batch.clone() }) {
         Effect::Raises | Effect::Lowers if controls_filters(ranking) && is_flat(&joint) => {
             "`rows` drops every group that has both kinds; keep those, as in `where std(r, G) > 0`"
         }
@@ -84,7 +84,7 @@ fn controls_filters(ranking: &Ranking) -> bool {
 /// Whether `signal` is all that the loss could learn from: no other input tells the responses apart.
 fn is_only_source(ranking: &Ranking, signal: Signal) -> bool {
     let loss = ranking.loss;
-    let mut noisy = Batch { is_noisy: true, is_unfiltered: true, ..ranking.batch(signal) };
+    let mut noisy = Batch { is_noisy: true, keeps_all_rows: true, ..ranking.batch(signal) };
     // A signal with further axes may count through its spread along them.
     if loss.parts[&signal.expr].shape.0.last() != Some(&ranking.subject.group) {
         noisy.perturbed.clear();

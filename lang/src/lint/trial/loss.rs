@@ -72,6 +72,7 @@ pub(super) struct Output {
     pub source: RolloutId,
     /// The selections that were applied to `source`, last first.
     pub selections: Vec<Selection>,
+    /// Whether the `train` block recomputes it for every update, so that it has a gradient.
     pub is_live: bool,
     /// Whether it equals the trained model's own output before the first update.
     pub is_copy: bool,

@@ -17,7 +17,7 @@ pub(super) fn check(loss: &Loss) -> Option<Diagnostic> {
 /// A constant log-probability that has the same gradient as the live one, so that the loss reads their sum.
 fn added_logps(loss: &Loss) -> Option<Diagnostic> {
     let logps = || loss.outputs().filter(|(_, output)| output.kind == ForwardOutput::Logp);
-    let batch = Batch { is_noisy: true, is_unfiltered: true, ..Batch::default() };
+    let batch = Batch { is_noisy: true, keeps_all_rows: true, ..Batch::default() };
     let have_same_gradient = |live, reference| {
         loss.always(&batch, |pass| {
             let live = pass.elements(live);

@@ -1,6 +1,7 @@
-//! The parts of a checkpoint and its adapter that loading does not consume, and those that it does not find.
+//! Lists the tensors, files and settings of a checkpoint that loading leaves unused, so that the run can report them.
+//! For a LoRA adapter, it also lists the target modules that have no tensors.
 //!
-//! An unknown or a missing tensor of the decoder is an error, and so is not among them.
+//! The decoder's own tensors never appear here: loading fails if one of them is unknown or missing.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -20,35 +21,36 @@ const WEIGHT_EXTENSIONS: [&str; 4] = ["safetensors", "bin", "pt", "pth"];
 /// The names of everything that is left over.
 #[derive(Debug, Default)]
 pub struct Leftovers {
-    /// Tensors of multi-token prediction layers, which are neither run nor saved.
-    pub mtp: Vec<String>,
+    /// Tensors of multi-token prediction (MTP) layers, which are neither run nor saved.
+    pub multi_token_prediction: Vec<String>,
     /// Tensors of a value head.
     pub value_head: Vec<String>,
     /// Tensors outside the decoder that the vision tower does not read.
     pub tower: Vec<String>,
     /// Files of weights that are not opened.
     pub files: Vec<String>,
-    /// Settings of the adapter, as `key: value`.
+    /// Settings of the adapter that are ignored, as `key: value`.
     pub adapter_settings: Vec<String>,
-    /// Modules that the adapter lists, and has no tensor of.
+    /// Modules that the adapter's configuration lists, but for which it has no tensors.
     pub unfilled: Vec<String>,
 }
 
 impl Checkpoint {
     /// Lists what is left over. Reads no tensor.
     pub fn leftovers(&self) -> Result<Leftovers> {
-        let (value_head, mtp) = self.skipped.iter().cloned().partition(|name| name.starts_with(VALUE_HEAD));
-        let mut leftovers = Leftovers { mtp, value_head, ..Leftovers::default() };
+        let (value_head, multi_token_prediction) =
+            self.skipped.iter().cloned().partition(|name| name.starts_with(VALUE_HEAD));
+        let mut leftovers = Leftovers { multi_token_prediction, value_head, ..Leftovers::default() };
 
-        // If the model is saved as a bare decoder, the tensors outside it are dropped, and are listed under `mtp`.
-        // Otherwise only those are left over that the vision tower does not read.
-        let others = self.others.iter().map(|tensor| tensor.name.clone());
+        let outside_decoder = self.others.iter().map(|tensor| tensor.name.clone());
         if self.config.composite.is_some_and(|class| class.saved == Saved::Decoder) {
-            leftovers.mtp.extend(others);
+            // Only the decoder of such a model is saved. Its other modules are MTP layers.
+            leftovers.multi_token_prediction.extend(outside_decoder);
         } else if let Ok(tower) = &self.config.tower {
+            // A tensor outside the decoder is unused unless the vision tower reads it.
             let read: HashSet<String> = tower.tensors().into_iter().map(|(name, _)| name).collect();
             let is_read = |name: &str| full_name(name, "model.", |name| read.contains(name)).is_some();
-            leftovers.tower.extend(others.filter(|name| !is_read(name) && !self.config.is_mtp(name)));
+            leftovers.tower.extend(outside_decoder.filter(|name| !is_read(name) && !self.config.is_mtp(name)));
         }
 
         let mut opened = weight_paths(&self.dir)?;
