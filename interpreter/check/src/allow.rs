@@ -37,7 +37,7 @@ mod tests {
     use rlhf_lang::source::Span;
 
     #[test]
-    fn silence_drops_one_code_allowed_on_or_above_the_line() {
+    fn allow_comment_silences_its_code_on_or_below_its_line() {
         let text = "a = 1 // allow(D303): short\n//allow(D309): meant\n// and more\nb = 2\nc = 3\n";
         let mut sources = Sources::default();
         let file = sources.add(Source::new("p.rlhf", text));

@@ -80,7 +80,7 @@ step over sums[B: 1], iterations: 1 {
 "#;
 
     #[test]
-    fn prompt_tokens_is_cached_until_rows_change() {
+    fn prompt_token_count_is_cached_until_rows_change() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let folder = dir.path();
         let cache = dir.path().join("check");

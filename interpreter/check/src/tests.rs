@@ -244,7 +244,7 @@ fn session_keeps_only_rows_and_tokenizers_of_last_check() {
 }
 
 #[test]
-fn overlap_counts_evaluation_rows_that_are_trained_on() {
+fn eval_overlap_check_counts_evaluation_rows_that_are_trained_on() {
     let folder = Folder::new();
     let row = |n: u32| format!("{{\"question\": \"{n}\", \"answer\": \"5\"}}\n");
     folder.write("rows.jsonl", &(0..10).map(row).collect::<String>());
@@ -269,7 +269,7 @@ fn overlap_counts_evaluation_rows_that_are_trained_on() {
 }
 
 #[test]
-fn overlap_ignores_equal_answers_to_different_questions() {
+fn eval_overlap_check_ignores_equal_answers_to_different_questions() {
     let folder = Folder::new();
     let rows = |names: [u32; 3]| {
         let row = |n| format!("{{\"question\": \"{n}\", \"prompt\": \"{n}\", \"answer\": \"5\"}}\n");

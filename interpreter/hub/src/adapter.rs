@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base_reads_the_adapters_configuration() {
+    fn base_model_is_read_from_the_adapter_config() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let dir = folder.path().join("adapter");
         std::fs::create_dir_all(folder.path().join("base")).expect("a folder");

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_accepts_a_single_weight_file_or_all_shards() {
+    fn missing_file_check_accepts_a_single_weight_file_or_all_shards() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let dir = folder.path();
         let write = |name: &str, text: &str| {

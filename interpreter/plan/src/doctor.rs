@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fallbacks_follow_any_fault_but_not_one_slower_model() {
+    fn fast_path_is_disabled_by_any_fault_but_not_by_one_slower_result() {
         let reason = |verdicts: [Verdict; 2]| {
             let findings =
                 verdicts.map(|verdict| Finding { fast_path: Some("norm".into()), verdict, ..Finding::default() });

@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn part_covers_every_index_once() {
+    fn parts_of_a_range_cover_every_index_once() {
         let parts: Vec<_> = (0..4).map(|i| part(10, 4, i)).collect();
         assert_eq!(parts, [0..2, 2..5, 5..7, 7..10]);
     }

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_compare_the_common_measure_at_the_cheapest_run() {
+    fn cost_table_compares_variants_at_the_smallest_token_and_time_budget() {
         let variants = [
             variant("other", (1, 1.0), "reward", &[9.0]),
             variant("slow", (100, 20.0), "accuracy", &[0.4, 0.8]),

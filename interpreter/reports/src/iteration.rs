@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_counts_overlapping_blocks_once() {
+    fn busy_fraction_counts_overlapping_blocks_once() {
         let blocks = vec![block("a", 0, 1, 0.0, 2.0), block("b", 0, 1, 1.0, 3.0), block("c", 0, 1, 1.5, 2.0)];
         assert_eq!(Iteration::new(1, 4.0, blocks).busy_on_average(), 0.75);
     }

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn series_lead_with_reward_kl_length_and_loss() {
+    fn metric_order_begins_with_reward_kl_length_and_loss() {
         let (leading, others) =
             names(&["beta", "critic.loss", "response_len", "mean_kl", "policy.loss", "score", "reward"]);
         assert_eq!(leading, ["reward", "mean_kl", "response_len", "policy.loss"]);

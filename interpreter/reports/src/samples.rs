@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_have_no_best_without_differing_rewards() {
+    fn best_and_worst_samples_are_empty_unless_rewards_differ() {
         let kept: Samples = [sample(1, 0, None), sample(1, 1, Some(f64::NAN))].into_iter().collect();
         assert!(kept.best().is_empty() && kept.worst().is_empty() && kept.last().is_empty());
         assert_eq!(kept.first().len(), 2);

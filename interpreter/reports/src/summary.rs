@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn basis_names_the_iterations_that_have_values() {
+    fn summary_caption_names_the_iterations_that_have_values() {
         let basis = |values: &[f64]| Summary::of("reward", &reports(values), &[]).basis();
         assert_eq!(basis(&[0.0; 30]), "mean of iterations 1–5 → 21–30");
         assert_eq!(basis(&[1.0, 5.0, 3.0, f64::NAN]), "iteration 1 → 3");

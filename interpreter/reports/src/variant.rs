@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn group_joins_only_complete_runs_that_differ_in_their_seed() {
+    fn variant_grouping_joins_only_complete_runs_that_differ_in_their_seed() {
         let failed = Run { end: Some("It failed.".into()), ..run("failed", ["1", "4"], &[0.0, 0.0]) };
         let variants = Variant::group(&[
             run("runs/a-1", ["1", "0"], &[0.1, 1.0]),

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ordinal_requires_one_gpu_per_rank() {
+    fn gpu_assignment_requires_one_gpu_per_rank() {
         assert_eq!(ordinal(3, 4).ok(), Some(3));
         assert!(ordinal(4, 4).is_err());
     }

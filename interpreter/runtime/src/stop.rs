@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_withdraws_an_unfinished_iteration() {
+    fn leaving_rank_prevents_commits_of_its_unfinished_iteration() {
         let world = Alone::default();
         let trainer = Stop::new(&world, Arc::default());
         let failing = Stop::new(&world, Arc::default());

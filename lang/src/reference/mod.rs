@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn builtin_prefers_a_call_to_a_keyword() {
+    fn builtin_lookup_prefers_a_call_to_a_keyword() {
         assert_eq!(builtin("log").map(|entry| entry.chapter), Some(Chapter::Operator));
         let statement = within("log", Chapter::Statement);
         assert!(statement.is_some_and(|entry| entry.signature.starts_with("log name")));

@@ -177,7 +177,7 @@ fn invalid_and_ineffective_settings_are_reported_with_help() {
 }
 
 #[test]
-fn override_problems_name_their_override() {
+fn invalid_override_is_reported_with_its_name_and_kind() {
     for (word, name, kind) in [
         ("colour=red", "colour", OverrideProblemKind::UnknownName),
         ("group=many", "group", OverrideProblemKind::BadValue),

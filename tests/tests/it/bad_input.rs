@@ -255,7 +255,7 @@ fn reward_of_wrong_type_shows_the_returned_value() {
 }
 
 #[test]
-fn reward_exception_falls_back_to_otherwise() {
+fn reward_exception_gives_the_fallback_value() {
     let scene = with_reward(", otherwise: 0", "def score(response):\n    return 1 / 0\n");
     let ran = scene.train(&["p.rlhf", "--out", "run"]);
     let printed = unwrap_lines(&ran.err);

@@ -25,7 +25,7 @@ fn assert_metrics(scene: &Scene, expected: &[(&str, &[f64])]) {
 }
 
 #[test]
-fn rounds_read_rows_up_to_the_limit_and_advance_the_cursor() {
+fn rounds_option_reads_rows_up_to_the_limit_and_advances_the_cursor() {
     let program = "step over sums[B: 2], iterations: 3, shuffle: false {
       gold = answer(question, answer)[T: ..8]
       old = logp(policy, gold)[V]
@@ -49,7 +49,7 @@ fn rounds_read_rows_up_to_the_limit_and_advance_the_cursor() {
 }
 
 #[test]
-fn where_filters_rows_by_columns_and_states() {
+fn where_clause_filters_rows_by_columns_and_states() {
     let program = "state seen: int[sums] = 0
     step over sums[B: 2] where n != 5 and seen < 1, held[C: 1], iterations: 4, shuffle: false {
       next seen = if n > 2 then 1 else 0
@@ -59,7 +59,7 @@ fn where_filters_rows_by_columns_and_states() {
 }
 
 #[test]
-fn where_with_too_few_rows_warns_once() {
+fn where_clause_with_too_few_rows_warns_once() {
     let scene = Scene::new();
     let program = "step over sums[B: 2] where n > 10, iterations: 2 { log n: sum(n) }";
     scene.write("mine.rlhf", &format!("{ITEMS}{program}"));
@@ -69,7 +69,7 @@ fn where_with_too_few_rows_warns_once() {
 }
 
 #[test]
-fn top_chooses_rows_of_a_rollout_and_minibatches_count_them() {
+fn top_function_chooses_rows_of_a_rollout_and_minibatches_count_them() {
     let program = "step over sums[B: 6], held[C: 1], iterations: 1 {
       gold = answer(question, answer)[T: ..8]
       hard = top(gold, B, by: n, k: 4)
@@ -118,7 +118,7 @@ fn split_steps_keep_their_tokens_and_can_be_resampled() {
 }
 
 #[test]
-fn text_reward_falls_back_to_otherwise() {
+fn text_reward_of_the_wrong_type_gets_its_fallback_value() {
     let scene = Scene::new();
     scene.write("say.py", "def say(n):\n    return 'é' * n if n > 2 else 0\n");
     let program = r#"reward say(n: int) -> text = python("say.py:say", timeout: 60, otherwise: "?")

@@ -131,7 +131,7 @@ fn ema_reference_moves_only_when_its_rate_is_nonzero() {
 }
 
 #[test]
-fn next_without_lerp_copies_the_weights() {
+fn next_statement_without_lerp_copies_the_weights() {
     let scene = Scene::new();
     let text = EMA.replace("lerp(anchor, policy, 0.25)", "policy");
     scene.write("copy.rlhf", &text);

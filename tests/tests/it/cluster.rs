@@ -320,7 +320,7 @@ fn relaunch_waits_for_orphaned_ranks() {
 }
 
 #[test]
-fn slow_patience_stops_a_frozen_or_blocked_single_rank() -> Result<(), String> {
+fn slow_patience_flag_stops_a_frozen_or_blocked_single_rank() -> Result<(), String> {
     growing(Duration::from_secs(3), |patience| {
         let patience = patience.as_secs().to_string();
         let says = |stall: &str| format!("no progress for {patience} s: {stall}");

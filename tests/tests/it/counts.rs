@@ -39,7 +39,7 @@ fn counts(scene: &Scene, run: &str, rank: usize) -> RankCounts {
 }
 
 #[test]
-fn only_rank_matches_real_counts_and_leaves_no_checkpoint() {
+fn only_rank_flag_matches_real_counts_and_leaves_no_checkpoint() {
     let scene = scene(EVEN);
     let run = ["main.rlhf", "--iterations", "2", "--out"];
     scene.train(&[&run[..], &["all"]].concat());
@@ -103,7 +103,7 @@ place apart on cluster(gpus: 5) {
 "#;
 
 #[test]
-fn only_rank_synthesizes_the_results_of_other_ranks() {
+fn only_rank_flag_synthesizes_the_results_of_other_ranks() {
     let scene = scene(APART);
     scene.write("length.py", "def score(response):\n    print('scored')\n    return len(response)\n");
     for (rank, call) in [(1, "roll"), (4, "train policy")] {
@@ -116,7 +116,7 @@ fn only_rank_synthesizes_the_results_of_other_ranks() {
 }
 
 #[test]
-fn only_rank_needs_a_rank_of_the_plan_and_a_new_run() {
+fn only_rank_flag_needs_a_rank_of_the_plan_and_a_new_run() {
     let scene = scene(EVEN);
     for (words, expected) in [
         ("main.rlhf --only-rank 4", "a plan for at least 5 ranks"),

@@ -40,7 +40,7 @@ fn mean_of_ragged_rows_averages_by_token_or_by_response() {
 }
 
 #[test]
-fn clipped_has_no_gradient_outside_the_clip_range() {
+fn clipped_surrogate_has_no_gradient_outside_the_clip_range() {
     let words = [
         "sum(clipped(exp(lp - old), adv, 0.2))",
         "--use",
@@ -73,7 +73,7 @@ fn k3_value_and_gradient_match_the_formula() {
 }
 
 #[test]
-fn group_relative_centres_and_scales_each_group() {
+fn group_relative_advantage_centres_and_scales_each_group() {
     let words = ["group_relative(r, G)", "--use", "std.grpo", "--let", "r[B, G]=[[1, 0], [2, 2]]"];
     let std = 0.5f64.sqrt();
     let a = 0.5 / (std + 1e-4);
@@ -122,7 +122,7 @@ fn eval_error_shows_the_expression() {
 }
 
 #[test]
-fn grad_of_an_unknown_input_lists_the_inputs() {
+fn grad_flag_with_an_unknown_input_lists_the_inputs() {
     let scene = Scene::new();
     let ran = scene.rlhf(&["eval", "a + b", "--let", "a=1", "--let", "b=2", "--grad", "c"]);
     assert_eq!(ran.code, 2);
@@ -131,7 +131,7 @@ fn grad_of_an_unknown_input_lists_the_inputs() {
 }
 
 #[test]
-fn grad_refuses_non_numeric_values() {
+fn grad_flag_refuses_non_numeric_values() {
     let scene = Scene::new();
     for (expression, message) in [
         ("x > 1", "a gradient needs a scalar, and this is bool"),

@@ -43,7 +43,7 @@ fn latest_and_best_checkpoints_survive_resuming() {
 }
 
 #[test]
-fn keep_best_minimizes_a_loss_by_default() {
+fn keep_best_flag_minimizes_a_loss_by_default() {
     let scene = scene();
     for (out, metric, ranks, iteration) in [("low", "held_loss", "2", 5), ("high", "max:held_loss", "1", 1)] {
         scene.train(&["p.rlhf", "--out", out, "--keep-best", metric, "--ranks", ranks]);
@@ -53,7 +53,7 @@ fn keep_best_minimizes_a_loss_by_default() {
 }
 
 #[test]
-fn keep_best_refuses_an_unknown_metric() {
+fn keep_best_flag_refuses_an_unknown_metric() {
     let scene = scene();
     let ran = scene.rlhf(&["run", "p.rlhf", "--keep-best", "accuracy"]);
     assert!(ran.code == 2 && ran.err.contains("peak, held_loss"), "{}", ran.err);

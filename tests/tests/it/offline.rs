@@ -33,7 +33,7 @@ fn kto_reference_point_of_equal_prompts_is_the_mean_log_ratio() {
 }
 
 #[test]
-fn skip_long_keeps_exactly_the_messages_that_fit() {
+fn skip_long_option_keeps_exactly_the_messages_that_fit() {
     let scene = Scene::new();
     let row = |bytes| json!({"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "x".repeat(bytes)}]});
     // The end token and a line break follow each answer.

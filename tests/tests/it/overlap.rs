@@ -25,7 +25,7 @@ fn scene(program: &str) -> Scene {
 }
 
 #[test]
-fn slow_overlap_gives_the_numbers_of_one_rank() {
+fn slow_overlapped_collectives_give_the_numbers_of_one_rank() {
     let moe = SFT.replace("./model", "./moe");
     let lora = moe.replace("optim:", "lora: {rank: 2}, optim:");
 
@@ -41,7 +41,7 @@ fn slow_overlap_gives_the_numbers_of_one_rank() {
 }
 
 #[test]
-fn slow_overlap_without_a_wait_is_a_race() {
+fn slow_overlapped_collectives_race_without_their_stream_wait() {
     // Replicas that load a checkpoint would have stream waits of their own.
     let scene = scene(&SFT.replace(r#""./model""#, r#"init: random(config: "./moe")"#));
 

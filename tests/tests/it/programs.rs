@@ -82,7 +82,7 @@ fn train_task(scene: &Scene, words: &[&str], reward: &str) -> String {
 }
 
 #[test]
-fn sentiment_continues_the_first_four_words() {
+fn sentiment_program_continues_the_first_four_words() {
     let scene = scene_with_rows(r#"{"text": "a fine film , on the whole"}"#);
     scene.write("length.py", "def classifier(model, label):\n    return lambda response: len(response) / 100\n");
     let words = ["sentiment", "positive=length.py:classifier", "dataset=rows", "prompts=2"];
@@ -102,7 +102,7 @@ fn calculator_prompt_contains_the_problem() {
 }
 
 #[test]
-fn countdown_asks_for_the_target() {
+fn countdown_prompt_contains_the_target_and_the_numbers() {
     let scene = scene_with_rows(r#"{"nums": [2, 3, 4], "target": 24}"#);
     let words = ["countdown", "dataset=rows", "puzzles=2", "limit=8"];
     let prompt = train_task(&scene, &words, "solves");
@@ -110,7 +110,7 @@ fn countdown_asks_for_the_target() {
 }
 
 #[test]
-fn slow_family_generates_and_verifies_puzzles() {
+fn slow_family_program_generates_and_verifies_puzzles() {
     let scene = scene();
     let python = std::env::var("RLHF_LONG_PYTHON").expect("`./test --long` sets it");
     let words = ["run", "family", "base=./model", "puzzles=2", "--iterations=2", "--out=run"];

@@ -56,12 +56,12 @@ fn slow_reward_models_score_conversations_as_in_transformers() {
 }
 
 #[test]
-fn slow_answer_has_the_tokens_of_transformers_for_open_ends_and_episodes() {
+fn slow_answer_verb_has_the_tokens_of_transformers_for_open_ends_and_episodes() {
     assert_succeeds(python().arg("tests/reference/answer_forms.py").arg(executable("rlhf")));
 }
 
 #[test]
-fn slow_inspect_records_the_gradients_of_pytorch() {
+fn slow_inspect_flag_records_the_gradients_of_pytorch() {
     assert_runs_agree("inspected_gradients.py");
 }
 

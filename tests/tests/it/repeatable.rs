@@ -91,7 +91,7 @@ step over sums[B: 3], iterations: 4 {
 "#;
 
 #[test]
-fn call_inputs_keep_their_values_under_rounds_and_stale() {
+fn call_inputs_keep_their_values_with_the_rounds_and_stale_options() {
     let rounds = ", limit: 9, rounds: 3";
     let stale = ", stale: 0..2";
     for (stale, rounds, ranks) in [("", rounds, "1"), (stale, "", "1"), (stale, rounds, "2")] {

@@ -46,7 +46,7 @@ fn assert_says(output: &str, text: &str) {
 }
 
 #[test]
-fn row_count_equals_the_distinct_rows_of_the_samples() {
+fn reported_row_count_equals_the_distinct_rows_of_the_samples() {
     let scene = scene(&[]);
     for (run, params, reason) in [
         ("short", "steps=1", "an epoch would take 3"),
@@ -110,7 +110,7 @@ fn truncation_warns_once_unless_the_length_is_fixed() {
 }
 
 #[test]
-fn extension_with_the_optimizer_equals_an_unbroken_run() {
+fn extended_run_with_optimizer_state_equals_an_unbroken_run() {
     let stale = ("question)[", "question, stale: 1)[");
     for (edit, flag) in [(stale, " --keep-optimizer"), (("optim:", "lora: {rank: 2}, optim:"), "")] {
         let scene = scene(&[edit]);
@@ -126,7 +126,7 @@ fn extension_with_the_optimizer_equals_an_unbroken_run() {
 }
 
 #[test]
-fn extension_without_the_optimizer_keeps_all_else() {
+fn extended_run_without_optimizer_state_restores_all_other_state() {
     // Without momentum, Adam's state changes only the rounding, which a large epsilon keeps small.
     let scene =
         scene(&[("adamw(1e-3)", "adamw(1e-3, beta1: 0, beta2: 0, eps: 1e-3)"), ("steps, epochs: epochs", "steps")]);
@@ -143,7 +143,7 @@ fn extension_without_the_optimizer_keeps_all_else() {
 }
 
 #[test]
-fn extension_of_a_literal_length_survives_a_failed_launch() {
+fn extending_a_run_of_literal_length_survives_a_failed_launch() {
     let scene =
         scene(&[("param steps: int in 0.. = 0", ""), ("steps, epochs: epochs", "2"), ("log ", "log n: iterations, ")]);
     train(&scene, "p.rlhf --out run");
@@ -156,7 +156,7 @@ fn extension_of_a_literal_length_survives_a_failed_launch() {
 }
 
 #[test]
-fn extension_in_another_unit_does_not_shorten_a_stopped_run() {
+fn switching_between_steps_and_epochs_cannot_shorten_a_stopped_run() {
     let scene = scene(&[]);
     for (run, length, shorter) in [("a", "steps=6", "steps=0 epochs=1"), ("b", "epochs=2", "steps=5")] {
         train(&scene, &format!("p.rlhf {length} --iterations 4 --out {run}"));
@@ -169,7 +169,7 @@ fn extension_in_another_unit_does_not_shorten_a_stopped_run() {
 }
 
 #[test]
-fn extension_refuses_other_changes_and_a_missing_model() {
+fn extending_a_run_refuses_other_changes_and_a_missing_model() {
     let scene = scene(&[]);
     train(&scene, "p.rlhf steps=2 --out run");
     std::fs::remove_dir_all(scene.path("run/policy")).unwrap();

@@ -103,7 +103,7 @@ fn drift_is_not_logged_when_scoring_with_another_prompt() {
 }
 
 #[test]
-fn no_save_writes_metrics_but_no_model() {
+fn no_save_flag_writes_metrics_but_no_model() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", GRPO);
     scene.train(&["grpo.rlhf", "--no-save", "--iterations", "1", "--out", "run"]);

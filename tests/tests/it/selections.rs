@@ -37,7 +37,7 @@ fn assert_zero(line: &Value, metrics: &[&str]) {
 }
 
 #[test]
-fn pick_keeps_the_values_of_the_chosen_responses() {
+fn pick_function_keeps_the_values_of_the_chosen_responses() {
     let scene = Scene::new();
     let rest = r#"
   i    = argmax(s, G)
@@ -66,7 +66,7 @@ fn pick_keeps_the_values_of_the_chosen_responses() {
 }
 
 #[test]
-fn top_returns_the_best_responses_in_order() {
+fn top_function_returns_the_best_responses_in_order() {
     let scene = Scene::new();
     let rest = r#"
   two   = top(roll, G, by: s, k: 2)
@@ -131,7 +131,7 @@ fn loss_over_selected_rows_matches_a_masked_loss() {
 }
 
 #[test]
-fn rows_limit_caps_the_selection() {
+fn limit_option_of_rows_statement_caps_the_selection() {
     let scene = Scene::new();
     let rest = r#"
   rows D = B where number(answer) > 0, limit: 2
@@ -233,7 +233,7 @@ fn per_response_prompts_are_sampled_independently() {
 }
 
 #[test]
-fn rows_chosen_by_top_can_be_sampled_again() {
+fn rows_chosen_by_top_function_can_be_sampled_again() {
     let scene = Scene::new();
     let rest = r#"
   far  = top(question, B, by: number(answer), k: 2)
@@ -318,7 +318,7 @@ fn stop_string_may_begin_in_the_prefix() {
 }
 
 #[test]
-fn latest_gives_each_row_its_own_newest_entry() {
+fn latest_function_gives_each_row_its_own_newest_entry() {
     let rest = r#"
   stamp = latest(seen.stamp, otherwise: -1)
   next seen = append(B, stamp: 100 * number(answer) + iteration)

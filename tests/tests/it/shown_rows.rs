@@ -14,7 +14,7 @@ fn events(scene: &Scene, program: &str, words: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn show_rows_prints_what_the_guide_says() {
+fn show_rows_flag_prints_the_output_shown_in_the_guide() {
     let guide = std::fs::read_to_string(root().join("docs/guides/data.md")).unwrap();
     let blocks = Vec::from_iter(guide.split("```text\n").skip(1).map(|block| block.split("```").next().unwrap()));
     let scene = Scene::with(&[("mine.csv", blocks[0])]);
@@ -47,7 +47,7 @@ fn run_reports_ignored_fields_of_late_rows_and_shows_the_first_row() {
 }
 
 #[test]
-fn advised_limit_suits_both_sides_of_a_pair() {
+fn suggested_token_limit_fits_both_chosen_and_rejected() {
     let scene = Scene::with(&[("rows.csv", "prompt,chosen,rejected\nHi,Hello you,Go away from here\n")]);
     let first = &events(&scene, "dpo", &["pairs=rows.csv", "limit=4"])[0];
     let advice = first["help"].as_str().unwrap().split('`').nth(1).unwrap();
@@ -58,7 +58,7 @@ fn advised_limit_suits_both_sides_of_a_pair() {
 }
 
 #[test]
-fn advised_column_settles_an_ambiguous_file() {
+fn suggested_column_setting_resolves_an_ambiguous_file() {
     let scene = Scene::with(&[("rows.csv", "Problem,Solution,Answer\n1+1,It is 2,2\n")]);
     let error = &events(&scene, "sft", &["demos=rows.csv", "limit=16"])[0];
     let advice = error["help"].as_str().unwrap().split('`').nth(1).unwrap();

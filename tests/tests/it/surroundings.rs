@@ -121,7 +121,7 @@ fn ctrl_z_suspends_the_ranks_and_fg_resumes_them() {
 }
 
 #[test]
-fn continue_starts_or_resumes_a_run() {
+fn continue_flag_starts_or_resumes_a_run() {
     let scene = scene();
     let args = ["p.rlhf", "--out", "a night", "--continue"];
     let stopped = scene.train(&[&args[..], &["--iterations", "2"]].concat());
@@ -141,7 +141,7 @@ fn continue_starts_or_resumes_a_run() {
 }
 
 #[test]
-fn continue_ignores_comments_and_layout_but_not_code() {
+fn continue_flag_ignores_comments_and_layout_but_not_code() {
     let scene = scene();
     let program = format!("use \"rate.rlhf\" {{ half }}\n{TRAINS}").replace("lr: lr", "half(lr)");
     let library = "fn half(x: float) -> float = x / 2\n";
@@ -168,7 +168,7 @@ fn continue_ignores_comments_and_layout_but_not_code() {
 }
 
 #[test]
-fn continue_restarts_a_run_without_a_save() {
+fn continue_flag_restarts_a_run_without_a_save() {
     let scene = scene();
     scene.write("night/program.rlhf", TRAINS);
     scene.write("night/metrics.jsonl", "{\"kind\":\"step\",\"itera");
@@ -192,7 +192,7 @@ fn failed_resume_names_the_existing_checkpoint() {
 }
 
 #[test]
-fn continue_refuses_a_damaged_manifest() {
+fn continue_flag_refuses_a_damaged_manifest() {
     let scene = scene();
     scene.train(&["p.rlhf", "--out", "night", "--iterations", "2"]);
     scene.write("night/manifest.json", "{");

@@ -80,7 +80,7 @@ fn slow_evaluation_rows_survive_plans_resuming_and_limits() {
 }
 
 #[test]
-fn inspect_records_a_batch() {
+fn inspect_flag_records_a_batch() {
     assert_script_passes("tests/tasks/inspection.py", "Records");
 }
 
@@ -95,7 +95,7 @@ fn debugging_guide_finds_its_mistake() {
 }
 
 #[test]
-fn slow_inspect_bounds_the_record_of_long_responses() {
+fn slow_inspect_flag_bounds_the_record_of_long_responses() {
     assert_script_passes("tests/tasks/inspection.py", "LongResponses");
 }
 

@@ -45,7 +45,7 @@ fn python() -> String {
 }
 
 #[test]
-fn transformers_loads_a_trained_checkpoint_and_computes_the_same() {
+fn trained_checkpoint_gives_the_same_outputs_in_transformers() {
     let scene = Scene::new();
     scene.write("program.rlhf", PROGRAM);
     scene.train(&["program.rlhf", "--out", "run"]);

@@ -35,7 +35,7 @@ fn expect(scene: &Scene, command: &str, code: i32, message: &str) {
 }
 
 #[test]
-fn continue_resumes_the_stored_copy_of_an_unedited_program() {
+fn continue_flag_resumes_the_stored_copy_of_an_unedited_program() {
     let scene = Scene::new();
     ship(&scene, PROGRAM);
     expect(&scene, "run sft batch=2 --out whole", 0, "");
@@ -53,7 +53,7 @@ fn continue_resumes_the_stored_copy_of_an_unedited_program() {
 }
 
 #[test]
-fn sweep_gives_its_new_runs_the_stored_copy() {
+fn sweep_extended_after_an_upgrade_runs_the_stored_program() {
     let scene = Scene::new();
     ship(&scene, PROGRAM);
     expect(&scene, "sweep sft batch=1,2 --out sweep", 0, "");

@@ -103,7 +103,7 @@ mod tests {
     use super::names;
 
     #[test]
-    fn names_finds_every_top_level_binding() {
+    fn python_name_scan_finds_every_top_level_binding() {
         let text = "import os, json as j, numpy.linalg\n\
                     from rules import exact, close as near\n\
                     def plain(x):\n    inner = 1\n    def nested(): pass\n    return inner\n\
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn names_finds_global_walrus_and_pattern_bindings() {
+    fn python_name_scan_finds_global_walrus_and_pattern_bindings() {
         for text in [
             "def make():\n    global score\n    score = len\nmake()\n",
             "class A:\n    def b(self):\n        def c():\n            global a, score\n",
@@ -180,13 +180,13 @@ mod tests {
     }
 
     #[test]
-    fn names_handles_deep_nesting() {
+    fn python_name_scan_handles_deep_nesting() {
         let deep = format!("a = {}1{}\n", "(".repeat(20_000), ")".repeat(20_000));
         assert!(names(&deep).is_none_or(|bound| bound == ["a"]));
     }
 
     #[test]
-    fn names_is_none_for_dynamic_bindings_and_syntax_errors() {
+    fn python_name_scan_returns_none_for_dynamic_bindings_and_syntax_errors() {
         for text in [
             "from rules import *\n",
             "globals()['score'] = len\n",

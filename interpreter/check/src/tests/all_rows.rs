@@ -10,7 +10,7 @@ use super::{Check, Extent, Folder, PROGRAM, ResultCache, SCORED, Scripts, Sessio
 static MEMORY: PeakAlloc = PeakAlloc;
 
 #[test]
-fn all_rows_memory_does_not_grow_with_row_count() {
+fn all_rows_flag_needs_no_more_memory_for_more_rows() {
     // The allocator counts what all tests hold, so this one has a process of its own.
     if !rlhf_test_support::child::is_alone() {
         return;
@@ -60,7 +60,7 @@ fn quick_check_reads_fewer_rows_for_long_prompts() {
 }
 
 #[test]
-fn all_rows_tries_reward_on_every_row() {
+fn all_rows_flag_tries_reward_on_every_row() {
     let folder = Folder::new();
     let row = |i: usize| {
         let answer = if i == 91 { "unknown" } else { "5" };
@@ -79,7 +79,7 @@ fn all_rows_tries_reward_on_every_row() {
 }
 
 #[test]
-fn row_count_reads_exactly_one_large_batch() {
+fn row_count_check_reads_exactly_one_large_batch() {
     let folder = Folder::new();
     let row = "{\"question\": \"2\", \"answer\": \"5\"}\n";
     let program = PROGRAM.replace("[B: 1]", "[B: 3000]");

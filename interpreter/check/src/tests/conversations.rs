@@ -118,7 +118,7 @@ fn conversation_faults_are_reported_with_their_row() {
 }
 
 #[test]
-fn fully_truncated_answer_is_an_error_only_in_all_rows() {
+fn fully_truncated_answer_is_an_error_only_if_every_row_has_one() {
     let folder = Folder::new();
     let after = |words: usize| {
         let told = message("tool", &"word ".repeat(words));

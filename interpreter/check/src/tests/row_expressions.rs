@@ -67,7 +67,7 @@ fn length_rules_cover_computed_responses_selections_and_forward_prompts() {
 }
 
 #[test]
-fn where_excludes_rows_from_checks() {
+fn where_clause_excludes_rows_from_checks() {
     for (filter, expected) in [
         ("", &["M119"][..]),
         ("where chars(question) < 100", &[]),
@@ -81,7 +81,7 @@ fn where_excludes_rows_from_checks() {
 }
 
 #[test]
-fn where_that_keeps_too_few_rows_is_reported() {
+fn where_clause_that_keeps_too_few_rows_is_reported() {
     for (filter, level, message) in
         [("where level > 3", Level::Error, "0 of 3 rows"), ("where level == 1", Level::Warning, "1 of 3 rows")]
     {
@@ -92,7 +92,7 @@ fn where_that_keeps_too_few_rows_is_reported() {
 }
 
 #[test]
-fn none_prompt_is_refused_only_in_used_rows() {
+fn prompt_that_evaluates_to_none_is_refused_only_in_used_rows() {
     let digit = "extract(question, \"[0-9]\")";
     for (filter, prompt, expected) in [
         ("", digit, Some("row 3 of `rows.jsonl`: this expression is none")),
@@ -108,7 +108,7 @@ fn none_prompt_is_refused_only_in_used_rows() {
 }
 
 #[test]
-fn nones_are_counted_in_the_rows_that_are_used() {
+fn none_values_are_counted_in_the_rows_that_are_used() {
     let body = answer_call("answer") + "\nlog n: mean(number(if level > 0 then answer else question))";
     let message = |filter| Some(check(filter, &body).into_iter().find(|d| d.code == "D322")?.message);
     assert!(message("").is_some_and(|m| m.ends_with("is none in 1 of 3 rows")));
@@ -117,7 +117,7 @@ fn nones_are_counted_in_the_rows_that_are_used() {
 }
 
 #[test]
-fn unchecked_hint_names_run_time_operand() {
+fn hint_for_an_unchecked_prompt_names_its_run_time_operand() {
     let first = "first = generate(policy, answer)[T: ..4]\n";
     let generated = check("", &(first.to_string() + &answer_call("question + first.text")));
     assert!(generated.iter().all(|d| d.code != "D323"));
@@ -156,7 +156,7 @@ fn reward_trial_skips_filtered_rows() {
 }
 
 #[test]
-fn overlap_ignores_filtered_rows() {
+fn eval_overlap_check_ignores_filtered_rows() {
     let folder = folder();
     folder.write("held.jsonl", "{\"question\": \"Task: 2\", \"answer\": \"5\"}\n");
     let eval = "\ndata held = jsonl(\"held.jsonl\") { question: text, answer: text }

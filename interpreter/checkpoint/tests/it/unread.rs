@@ -12,7 +12,7 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../runtime/tests/fixtures");
 
 #[test]
-fn unread_is_empty_for_the_files_of_peft_and_transformers() -> Outcome {
+fn unread_settings_are_empty_for_the_files_of_peft_and_transformers() -> Outcome {
     for name in ["biases", "dora", "embedding", "patterns", "pissa", "two-layers", "whole-head"] {
         assert_eq!(Adapter::load(&Path::new(FIXTURES).join("adapters").join(name))?.unread, [""; 0], "{name}");
     }
@@ -26,14 +26,14 @@ fn unread_is_empty_for_the_files_of_peft_and_transformers() -> Outcome {
 }
 
 #[test]
-fn unread_names_adapter_settings_that_are_switched_on() -> Outcome {
+fn unknown_adapter_settings_are_listed_only_if_enabled() -> Outcome {
     let config = json!({"peft_type": "LORA", "r": 4, "lora_dropout": 0.1, "use_new": true, "use_newer": false});
     assert_eq!(Adapter::from_json(&config)?.unread, ["use_new: true"]);
     Ok(())
 }
 
 #[test]
-fn unread_names_processor_settings_at_any_depth() -> Outcome {
+fn unread_image_processor_settings_are_listed_even_if_nested() -> Outcome {
     let tower = Config::load(&Path::new(FIXTURES).join("vision/idefics3"))?.tower?;
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("unread-processor");
     let settings =

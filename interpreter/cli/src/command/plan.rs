@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differences_and_is_plan_ignore_comments() {
+    fn plan_diff_and_plan_detection_ignore_comments() {
         let plan = "// now\nplace x on cluster(gpus: 2) {\n  roll on gpus(0, 2) { dp: 2 }\n}\n";
         let other = plan.replace("dp", "tp").replace("now", "then");
         assert_eq!(differences(plan, &plan.replace("now", "then")), "");

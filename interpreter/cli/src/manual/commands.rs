@@ -8,7 +8,7 @@ use crate::args::Cli;
 const START: &str = "<!-- commands -->\n";
 
 #[test]
-fn reference_has_every_command_and_flag() {
+fn manual_documents_every_command_and_flag() {
     let mut cli = Cli::command();
     cli.build();
     let generated = cli.get_subcommands().map(section).collect::<String>() + "\n";

@@ -34,7 +34,7 @@ fn fields(file: &str, structs: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn reference_has_every_metrics_field() {
+fn manual_documents_every_metrics_field() {
     // Every field is spelled out, with a value that is serialized, so that a new one does not compile until it is added here.
     let report = Report {
         iteration: 1,
@@ -56,7 +56,7 @@ fn reference_has_every_metrics_field() {
 }
 
 #[test]
-fn reference_has_every_automatic_metric() {
+fn manual_documents_every_automatic_metric() {
     let source = read("interpreter/runtime/src/train/metrics.rs");
     let names = captures(r#""(\w+)""#, between(&source, "\nfn names(", "\n}"));
     assert!(names.contains(&"grad_norm".into()), "{names:?}");
@@ -69,45 +69,45 @@ fn reference_has_every_automatic_metric() {
 }
 
 #[test]
-fn reference_has_every_sample_field() {
+fn manual_documents_every_sample_field() {
     let file = "interpreter/runtime/src/save/logs.rs";
     let names = fields(file, &["Sample<'a>", "EpisodeRecord<'a>"]);
     assert_rows("samples.jsonl", &names);
 }
 
 #[test]
-fn reference_has_every_evaluation_row_field() {
+fn manual_documents_every_evaluation_row_field() {
     assert_rows("eval-rows", &fields("interpreter/plan/src/eval_row.rs", &["EvalRow"]));
 }
 
 #[test]
-fn reference_has_every_manifest_field() {
+fn manual_documents_every_manifest_field() {
     let file = "interpreter/driver/src/run_dir/manifest.rs";
     let structs = ["Manifest", "Versions", "RunOutcome"];
     assert_rows("manifest.json", &fields(file, &structs));
 }
 
 #[test]
-fn reference_has_every_rank_count_field() {
+fn manual_documents_every_field_of_the_per_rank_counters() {
     let names = fields("interpreter/plan/src/counts.rs", &["RankCounts", "Counts"]);
     assert_rows("Counts of a rank", &names);
 }
 
 #[test]
-fn reference_has_every_doctor_field() {
+fn manual_documents_every_doctor_field() {
     let names = fields("interpreter/plan/src/doctor.rs", &["System", "Finding"]);
     assert_rows("Checks as JSON", &names);
 }
 
 #[test]
-fn reference_has_every_plan_field() {
+fn manual_documents_every_plan_field() {
     let mut names = fields("interpreter/plan/src/estimate/forecast.rs", &["Forecast"]);
     names.extend(["runners_up", "left", "counts", "diagnostics"].map(String::from));
     assert_rows("Plans as JSON", &names);
 }
 
 #[test]
-fn reference_has_every_python_name() {
+fn manual_documents_every_python_name() {
     let source = read("setup/python/rlhf/__init__.py");
     let names = captures(r#""(\w+)""#, between(&source, "__all__ = [", "]"));
     assert!(names.contains(&"load_run".into()), "{names:?}");

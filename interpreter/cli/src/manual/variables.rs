@@ -100,7 +100,7 @@ impl Sources {
 }
 
 #[test]
-fn reference_has_exactly_the_variables_of_the_sources() {
+fn manual_documents_exactly_the_variables_of_the_sources() {
     let page = read(COMMANDS_PAGE);
     let (_, tables) = page.split_once("<!-- end -->").expect("the commands end");
     assert_eq!(between(tables, "\n## ", "\n"), "Environment variables");

@@ -48,7 +48,7 @@ mod tests {
     use rlhf_lang::source::{Source, Span};
 
     #[test]
-    fn command_escapes_reserved_characters() {
+    fn github_annotation_escapes_reserved_characters() {
         let mut sources = Sources::default();
         let id = sources.add(Source::new("a,b:c.rlhf", "step {\n  x = yy\n}\n"));
         let diagnostic = Diagnostic::warning("E010", Span::new(id, 13, 15), "50 % of: a, b");

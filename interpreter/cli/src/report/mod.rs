@@ -82,7 +82,7 @@ mod tests {
     use rlhf_lang::source::{Source, Span};
 
     #[test]
-    fn concise_is_one_line_with_place_level_and_code() {
+    fn concise_format_is_one_line_with_location_level_and_code() {
         let mut sources = Sources::default();
         let id = sources.add(Source::new("a.rlhf", "step {\n  x = yy\n}\n"));
         let diagnostic = Diagnostic::error("E010", Span::new(id, 13, 15), "no `yy` in this step");

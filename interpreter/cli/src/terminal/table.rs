@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn row_rate_counts_answer_tokens_without_sampling() {
+    fn token_rate_counts_answer_tokens_if_nothing_is_sampled() {
         let rate = |sampled_tokens| {
             let report = Report { sampled_tokens, answer_tokens: 1660, ..report() };
             let row = Table::new(&report, 60, None).row(&report);

@@ -134,7 +134,7 @@ mod tests {
     const OTHER: Content = Content::File([2; 32]);
 
     #[test]
-    fn changed_ignores_a_save_of_the_same_content() {
+    fn change_detection_ignores_a_save_of_the_same_content() {
         let mut inputs = inputs(&["/a/p.rlhf"]);
         let touched = paths(&["/a/p.rlhf"]);
         assert!(!inputs.changed(&touched, &|_| Content::File([1; 32])));
@@ -143,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn changed_does_not_read_unwatched_files() {
+    fn change_detection_does_not_read_unwatched_files() {
         let mut inputs = inputs(&["/a/p.rlhf"]);
         let touched = paths(&["/a/.p.rlhf.swp", "/a/q.rlhf", "/a/p.rlhf~"]);
         assert!(!inputs.changed(&touched, &|path| panic!("{path:?} is read")));
     }
 
     #[test]
-    fn changed_rereads_the_files_in_a_touched_folder() {
+    fn change_detection_rereads_the_files_in_a_touched_folder() {
         let mut inputs = inputs(&["/a/data/rows.jsonl", "/a/p.rlhf"]);
         let touched = paths(&["/a/data"]);
         let content = |path: &Path| {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_falls_back_to_the_nearest_existing_ancestor() {
+    fn watched_folder_falls_back_to_the_nearest_existing_ancestor() {
         let inputs = inputs(&["/a/p.rlhf", "/a/data/deep/rows.jsonl", "/b/q.rlhf"]);
         let exists = |path: &Path| [Path::new("/a"), Path::new("/")].contains(&path);
         assert_eq!(inputs.folders(&exists), paths(&["/", "/a"]));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn replace_returns_only_added_paths() {
+    fn replacing_watched_inputs_returns_only_added_paths() {
         let mut inputs = inputs(&["/a/p.rlhf", "/a/old.rlhf"]);
         let added = inputs.replace(paths(&["/a/p.rlhf", "/a/new.rlhf"]), &same);
         assert_eq!(added, [PathBuf::from("/a/new.rlhf")]);

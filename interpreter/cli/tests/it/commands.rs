@@ -268,7 +268,7 @@ fn graph_prints_text_dot_or_svg() {
 }
 
 #[test]
-fn explain_prints_a_page() {
+fn explain_command_prints_the_page_of_a_diagnostic_code() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["explain", "e010"]);
     assert!(scene.rlhf(&["explain", "D301"]).out.contains("missing-column"));

@@ -300,7 +300,7 @@ fn memory_of_mig_and_gb10_is_known_without_nvml() {
 }
 
 #[test]
-fn builds_follow_the_support_matrix_of_pytorch() {
+fn chosen_cuda_builds_follow_the_support_matrix_of_pytorch() {
     const TABLE: &str = "
 from probe_gpus import Version, choose_builds
 for cuda, capability, machine, expected in [

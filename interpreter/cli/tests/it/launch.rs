@@ -276,7 +276,7 @@ fn on_all_clusters(scene: &Scene, words: &str) -> [Ran; 3] {
 }
 
 #[test]
-fn launch_states_all_reserved_devices_for_the_search() {
+fn launch_passes_all_reserved_devices_to_the_plan_search() {
     let scene = Scene::scripted();
     for ran in on_all_clusters(&scene, "sums.rlhf --on 2x2:cpu --plan auto") {
         assert_contains(&ran.out, &["--on 2x2:cpu --plan auto --ranks 4"]);

@@ -187,7 +187,7 @@ fn plan_file_warns_if_the_program_has_changed() {
 }
 
 #[test]
-fn plan_like_takes_lengths_from_a_run() {
+fn like_flag_plans_with_the_lengths_of_an_earlier_run() {
     let scene = Scene::scripted();
     scene.rank(
         r#"

@@ -165,7 +165,7 @@ fn check_watch_follows_a_symlink() {
 }
 
 #[test]
-fn watch_refuses_missing_files_shipped_programs_and_out() {
+fn watch_flag_refuses_missing_files_shipped_programs_and_the_out_flag() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "--watch", "nothing.rlhf"]);
     assert_eq!(ran.code, 2, "{}", ran.err);

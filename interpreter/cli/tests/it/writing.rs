@@ -172,7 +172,7 @@ fn stdout_fails_on_a_full_disk_but_not_on_a_closed_pipe() {
 }
 
 #[test]
-fn doc_has_a_page_for_functions_modules_and_verbs() {
+fn doc_command_has_a_page_for_functions_modules_and_verbs() {
     let scene = Scene::scripted();
     let page = |words: &[&str]| {
         let ran = scene.rlhf(&[&["doc"], words].concat());
@@ -207,7 +207,7 @@ fn doc_has_a_page_for_functions_modules_and_verbs() {
 }
 
 #[test]
-fn explain_lists_the_codes_by_letter() {
+fn explain_command_lists_the_codes_by_letter() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["explain"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -221,7 +221,7 @@ fn explain_lists_the_codes_by_letter() {
 }
 
 #[test]
-fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
+fn new_command_copies_a_shipped_program_and_names_the_data_it_expects() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["new"]);
     assert!(ran.code == 0 && ran.out.contains("  grpo          Group"), "{}", ran.out);
@@ -247,7 +247,7 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
 }
 
 #[test]
-fn new_copies_data_without_overwriting() {
+fn new_command_copies_data_without_overwriting() {
     let scene = Scene::scripted();
     let rows = scene.read("sums.jsonl");
     scene.write("checkout/algorithms/grpo.rlhf", PROGRAM);

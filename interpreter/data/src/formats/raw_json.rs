@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn find_returns_numbers_verbatim() {
+    fn raw_json_lookup_returns_numbers_verbatim() {
         let text = r#"{"a.b": 1.50, "a": {"b": 7, "c": ["x", 1e3]}, "t": "{\"n\": 12345678901234567890123}"}"#;
         for (path, expected) in [("a.b", "1.50"), ("a.c.1", "1e3"), ("t.n", "12345678901234567890123")] {
             assert_eq!(find(text, path), Some(expected.into()), "{path}");

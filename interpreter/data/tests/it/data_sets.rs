@@ -198,7 +198,7 @@ fn load_decompresses_gzip() {
 }
 
 #[test]
-fn take_detects_changed_rows_and_ignores_appended_ones() {
+fn reading_rows_detects_changed_rows_and_ignores_appended_ones() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.jsonl");
     std::fs::write(&path, "{\"t\": \"a\"}\n{\"t\": \"b\"}\n").unwrap();

@@ -69,7 +69,7 @@ fn image_size_is_refused_from_the_header() {
 }
 
 #[test]
-fn unseen_media_are_judged_by_their_values() {
+fn unused_media_columns_are_detected_by_value_not_by_name() {
     for (name, cell, is_media) in [
         ("photo", json!("cats/1.JPG"), true),
         ("link", json!("https://example.com/1.png?size=2"), true),

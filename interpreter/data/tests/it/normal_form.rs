@@ -93,7 +93,7 @@ fn forms_of_a_pair_give_one_prompt_and_two_answers() {
 }
 
 #[test]
-fn completion_is_the_last_answer_with_a_label_and_all_answers_without() {
+fn completion_starts_at_the_last_answer_if_labelled_and_else_at_the_first() {
     for row in [
         json!({"messages": dialogue(&["a", "b", "c", "d"]), "label": false}),
         json!({"history": [["a", "b"]], "instruction": "c", "output": "d", "kto_tag": false}),
@@ -104,7 +104,7 @@ fn completion_is_the_last_answer_with_a_label_and_all_answers_without() {
 }
 
 #[test]
-fn account_lists_the_columns_that_a_form_ignores() {
+fn columns_that_a_data_form_ignores_are_listed() {
     let own_system = json!([{"role": "system", "content": "T"}, {"role": "user", "content": "a"}]);
     for (row, ignored) in [
         (json!({"id": 1, "prompt": "a", "completion": "b", "Prompt": "c", "note": null}), &["id", "Prompt"][..]),
@@ -128,7 +128,7 @@ fn ambiguous_columns_are_named_with_the_choices() {
 }
 
 #[test]
-fn gap_in_a_declared_column_is_not_filled_from_another() {
+fn null_in_a_declared_column_is_not_filled_from_another() {
     let error = read_file("jsonl", r#"{"prompt": "a", "completion": null, "answer": "b"}"#, DEMOS).err().unwrap();
     assert!(error.message.contains("`completion` has no value"), "{}", error.message);
 }

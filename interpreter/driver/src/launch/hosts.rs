@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_expands_the_first_host_of_a_list() {
+    fn slurm_host_list_yields_its_first_host() {
         for (list, host) in [
             ("node7", "node7"),
             ("node[01-03,7]", "node01"),

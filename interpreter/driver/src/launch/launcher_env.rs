@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn read_names_the_invalid_variable() {
+    fn invalid_launcher_variable_is_named_in_the_error() {
         for (environment, error) in [
             ("RANK=x WORLD_SIZE=2", "RANK=x is not a number"),
             ("RANK=2 WORLD_SIZE=2", "RANK=2 is not below WORLD_SIZE=2"),

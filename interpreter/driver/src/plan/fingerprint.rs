@@ -91,7 +91,7 @@ step over sums[B: 4], iterations: 1 {
 "#;
 
     #[test]
-    fn check_names_only_calls_whose_workload_changed() {
+    fn fingerprint_mismatch_names_only_calls_whose_workload_changed() {
         let saved = line(&graph(PROGRAM));
         let check = |text: &str| check(&saved, &graph(text), Span::default());
         assert_eq!(check(PROGRAM), None);

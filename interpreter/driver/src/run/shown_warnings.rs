@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn admit_shows_each_uncoded_warning_at_a_span_once() {
+    fn warning_without_a_code_is_shown_once_across_ranks() {
         let mut shown = ShownWarnings::default();
         let mut admit = |rank, message: &str| shown.admit(&Diagnostic::warning("", Span::default(), message), rank);
 

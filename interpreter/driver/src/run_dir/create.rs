@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn last_number_is_the_largest_for_the_program() {
+    fn last_run_number_is_the_largest_among_runs_of_the_same_program() {
         let runs = tempfile::tempdir().expect("a temporary directory");
         for name in ["grpo-2", "grpo-10", "grpo-big-77", "ppo-30", "grpo-x"] {
             std::fs::create_dir(runs.path().join(name)).expect("a folder");

@@ -199,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn value_formats_numbers_as_plain_text() {
+    fn table_cell_formats_numbers_as_plain_text() {
         let cells = ["4e-6", "0.2500 ± 0.1250", "sums.jsonl", ""].map(value);
         assert_eq!(cells, ["4e-6", "0.2500 ± 0.1250", "`sums.jsonl`", ""]);
     }
 
     #[test]
-    fn table_and_fenced_escape_markdown_delimiters() {
+    fn tables_and_code_blocks_escape_markdown_delimiters() {
         let drawn = table("T", &["a"], [vec![value("x | `y`\n<b>")]]);
         assert!(drawn.ends_with("| `` x \\| `y` <b> `` |\n"), "{drawn}");
         assert_eq!(

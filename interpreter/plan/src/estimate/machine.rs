@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn updated_replaces_points_of_the_same_model_and_dtype() {
+    fn profile_update_replaces_points_of_the_same_model_and_dtype() {
         let mut other = machine();
         for point in other.shared.iter_mut().flat_map(|s| &mut s.profile.points) {
             point.dtype = Dtype::Bf16;
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn updated_keeps_other_rank_counts_of_the_same_single_machine() {
+    fn profile_update_keeps_other_rank_counts_of_the_same_single_machine() {
         let counts = |newer: &Machine| Vec::from_iter(machine().updated(newer.clone()).shared.iter().map(|s| s.ranks));
         let mut newer = machine();
         newer.shared.retain(|s| s.ranks == 2);

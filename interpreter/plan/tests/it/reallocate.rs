@@ -155,7 +155,7 @@ fn mesh() -> impl Strategy<Value = Mesh> {
 
 proptest! {
     #[test]
-    fn moves_fill_every_buffer_with_minimal_traffic(
+    fn reallocation_moves_fill_every_buffer_with_minimal_traffic(
         from in mesh(),
         to in mesh(),
         layers in 1usize..5,
@@ -186,7 +186,7 @@ fn replicas(dp: usize, tp: usize, first: usize) -> Mesh {
 }
 
 #[test]
-fn moves_coalesce_adjacent_pieces() {
+fn reallocation_moves_coalesce_adjacent_pieces() {
     let matrices = [(0, 8, 6, true), (0, 8, 6, false)];
     let sources = shards(&replicas(1, 4, 0), 1, &matrices);
     let whole = shards(&replicas(1, 1, 0), 1, &matrices);
@@ -199,7 +199,7 @@ fn moves_coalesce_adjacent_pieces() {
 }
 
 #[test]
-fn moves_name_a_block_that_no_rank_has() {
+fn reallocation_moves_name_a_block_that_no_rank_has() {
     let matrices = [(0, 4, 4, true)];
     let half = shards(&replicas(1, 2, 0), 1, &matrices);
     let whole = shards(&replicas(1, 1, 5), 1, &matrices);
@@ -210,7 +210,7 @@ fn moves_name_a_block_that_no_rank_has() {
 }
 
 #[test]
-fn moves_balance_senders_and_receivers() {
+fn reallocation_moves_balance_senders_and_receivers() {
     let matrices: Vec<Matrix> = (0..64).map(|_| (0, 8, 8, true)).collect();
     let sources = shards(&replicas(8, 1, 0), 1, &matrices);
     let targets = shards(&replicas(8, 1, 8), 1, &matrices);
@@ -240,7 +240,7 @@ fn llama_70b(layers: usize) -> Vec<Matrix> {
 }
 
 #[test]
-fn moves_of_70b_on_64_ranks_have_few_pieces() {
+fn reallocation_moves_of_70b_on_64_ranks_have_few_pieces() {
     // 80 layers of seven matrices, from training to generating.
     let matrices = llama_70b(80);
     let layout = |dp, tp, pp| Layout { dp, tp, pp, ..Layout::default() };
@@ -316,7 +316,7 @@ fn waves_are_bounded_and_pack_each_element_once() {
 }
 
 #[test]
-fn peers_forecast_the_pairs_of_the_busiest_rank() {
+fn peer_count_estimate_tracks_the_planned_transfers_of_the_busiest_rank() {
     for (from, to, moves) in large_reshardings() {
         let remote = moves.rounds.iter().flatten().filter(|transfer| transfer.from != transfer.to);
         let pairs: BTreeSet<_> = remote.map(|transfer| (transfer.from, transfer.to)).collect();

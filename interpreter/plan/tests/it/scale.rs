@@ -134,7 +134,7 @@ fn experts_across_replicas_take_less_memory_and_time_than_zero_3_between_machine
 }
 
 #[test]
-fn forecast_hides_a_part_of_the_collectives_of_training() {
+fn forecast_overlaps_training_collectives_partly_with_compute() {
     // Each layer has four collectives of these bytes for a token: all-reduces of its residual, or all-to-alls of its eight copies.
     let dense = 32.0 * 4.0 * (2.0 * 7.0 / 8.0 * 4096.0 * 2.0);
     let moe = 48.0 * 4.0 * (7.0 / 8.0 * 8.0 * 2048.0 * 2.0) / 8.0;

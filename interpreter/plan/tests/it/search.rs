@@ -386,7 +386,7 @@ fn pipelined_decoding_gains_where_cache_reads_outweigh_the_weights() {
 }
 
 #[test]
-fn recompute_above_is_the_longest_pass_that_fits() {
+fn recomputation_threshold_is_the_longest_pass_that_fits() {
     let shape = shape(16, 2048);
     let free = 40_000_000_000;
     let graph = reinforce(512);

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hang_limits_give_required_collectives_the_whole_patience() {
+    fn required_collectives_get_the_full_timeout_and_optional_ones_less() {
         for (patience, expected) in [(1800, [1800, 62, 62]), (10, [10, 10, 10])] {
             let limits = HangLimits { usual: time_limit(8), patience: Duration::from_secs(patience) };
             let checks = [AllReduce, CapturedAllReduce, SymmetricAllReduce];

@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_group_ranks_in_any_layout() {
+    fn ranks_are_grouped_by_machine_in_any_order() {
         let layout = |names: &str| Machines::named(names.as_bytes());
         assert_eq!(layout("abab"), Machines(vec![0, 1, 0, 1]));
         let blocks = ["aaaa", "aabb", "aab", "abab", "abb"].map(|names| layout(names).block());

@@ -45,7 +45,7 @@ fn remove_prefix_ignores_mismatch_and_none() {
 }
 
 #[test]
-fn opening_ends_before_the_assistant_and_system_prepends_a_message() {
+fn opening_function_ends_before_the_assistant_and_system_option_prepends_a_message() {
     let message = |role: &str, content: &str| json!({"role": role, "content": content});
     let instruction = message("system", "s");
     let user = message("user", "u");

@@ -156,7 +156,7 @@ fn argmax_takes_the_first_maximum_and_skips_none() {
 }
 
 #[test]
-fn pick_selects_texts_and_rejects_an_index_out_of_range() {
+fn pick_function_selects_texts_and_rejects_an_index_out_of_range() {
     let mut build = Build::new();
     let texts = build.input("t", Elem::Text, &[B, G]);
     let index = build.input("i", Elem::Int, &[B]);
@@ -243,7 +243,7 @@ fn suffix_sum_computes_gae() {
 }
 
 #[test]
-fn if_keeps_the_gradient_finite_when_the_untaken_branch_overflows() {
+fn if_expression_keeps_the_gradient_finite_when_the_untaken_branch_overflows() {
     // if x < 1 then exp(1000 x) + sqrt(x) else x, at points where the untaken branch is not finite.
     let mut build = Build::new();
     let x = build.input("x", Elem::Float, &[B]);
@@ -381,7 +381,7 @@ fn text_operations_apply_to_each_element_including_none() {
 }
 
 #[test]
-fn matches_reports_an_invalid_regular_expression() {
+fn matches_function_reports_an_invalid_regular_expression() {
     let mut build = Build::new();
     let text = build.input("t", Elem::Text, &[B]);
     let pattern = build.text("(unclosed");
@@ -394,7 +394,7 @@ fn matches_reports_an_invalid_regular_expression() {
 }
 
 #[test]
-fn element_first_locates_a_nan() {
+fn first_nan_of_a_ragged_value_is_located_by_its_indices() {
     let mut build = Build::new();
     let x = build.input("x", Elem::Float, &[B, G, T]);
     let inputs = [(build.id("x"), json!([[[1.0], [2.0, 3.0]], [[], [4.0, null, 6.0]]]))];

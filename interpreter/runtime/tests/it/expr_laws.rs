@@ -289,7 +289,7 @@ fn expressions_are_equivariant_under_row_permutations() {
 }
 
 #[test]
-fn restrict_equals_evaluating_the_selected_rows_alone() {
+fn restricting_to_rows_equals_evaluating_the_selected_rows_alone() {
     for seed in 50..60 {
         let data = random_inputs(seed);
         let rows = data.h.as_array().unwrap().len();

@@ -67,7 +67,7 @@ fn texts(value: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn pick_selects_the_tokens_text_and_length_of_a_response() {
+fn pick_function_selects_the_tokens_text_and_length_of_a_response() {
     let Inputs { mut builder, x, s, t } = inputs();
     let index = builder.reduce(Reduce::Argmax, s, &[G]);
     let tokens = builder.push(Op::Pick(G), &[x, index], Elem::Float, &[B, OF_PICK]);
@@ -85,7 +85,7 @@ fn pick_selects_the_tokens_text_and_length_of_a_response() {
 }
 
 #[test]
-fn top_sorts_descending_with_none_last() {
+fn top_function_sorts_descending_with_none_last() {
     let Inputs { mut builder, x, s, t } = inputs();
     let top = Op::Top { axis: G, into: K };
     let tokens = builder.push(top.clone(), &[x, s], Elem::Float, &[B, K, OF_TOP]);
@@ -102,7 +102,7 @@ fn top_sorts_descending_with_none_last() {
 }
 
 #[test]
-fn pick_passes_gradients_only_to_selected_tokens() {
+fn pick_function_passes_gradients_only_to_selected_tokens() {
     let Inputs { mut builder, x, s, .. } = inputs();
     let index = builder.reduce(Reduce::Argmax, s, &[G]);
     let tokens = builder.push(Op::Pick(G), &[x, index], Elem::Float, &[B, OF_PICK]);
@@ -120,7 +120,7 @@ fn pick_passes_gradients_only_to_selected_tokens() {
 }
 
 #[test]
-fn pick_reports_an_index_outside_the_group() {
+fn pick_function_reports_an_index_outside_the_group() {
     let Inputs { mut builder, s, .. } = inputs();
     let index = builder.num(3.0);
     let picked = builder.push(Op::Pick(G), &[s, index], Elem::Float, &[B]);
@@ -177,7 +177,7 @@ fn minibatch_keeps_the_subset_chosen_on_the_whole_batch() {
 }
 
 #[test]
-fn demand_covers_only_the_rows_of_a_subset() {
+fn reduction_over_a_subset_needs_only_the_selected_rows() {
     let (mut builder, subset, mut env) = subset_case();
     let sum = builder.reduce(Reduce::Sum, subset, &[D, G, OF_D]);
     env.settle(&builder.graph).expect("the condition is known");

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_first_swaps_one_gpu_and_keeps_other_ordinals() {
+    fn visible_devices_swap_the_chosen_gpu_with_the_first() {
         assert_eq!(with_first(2, 4, None), "2,1,0,3");
         assert_eq!(with_first(1, 3, Some("GPU-8f, GPU-3a,GPU-c1")), "GPU-3a,GPU-8f,GPU-c1");
         assert_eq!(with_first(0, 1, Some("5")), "5");

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn next_try_shares_retry_after_between_callers() {
+    fn retry_after_header_delays_all_callers() {
         let outage = outage(1e4);
         let now = Instant::now();
         let hour = 60 * MINUTE;

@@ -66,7 +66,7 @@ const FUNCTION: &str = "python(\"user.py:score\"";
 const COMMAND: &str = "command(\"python3 user.py\"";
 
 #[test]
-fn installation_errors_stop_the_run_despite_otherwise() {
+fn installation_errors_stop_the_run_despite_a_fallback_value() {
     for response in ["package", "member", "dynamic", "name", "executable", "shell", "thread", "process", "wrapped"] {
         assert!(stops_the_run(FUNCTION, response), "{response}");
     }
@@ -75,7 +75,7 @@ fn installation_errors_stop_the_run_despite_otherwise() {
 }
 
 #[test]
-fn installation_errors_of_a_response_are_its_own_failure() {
+fn installation_errors_caused_by_a_response_do_not_stop_the_run() {
     let code = ["executed import other", "compiled other", "written import other", "written x = 1", "imported other"];
     for response in code.iter().chain(&["started other", "unbuilt", "raised", "unbound", "fallback"]) {
         assert!(!stops_the_run(FUNCTION, response), "{response}");

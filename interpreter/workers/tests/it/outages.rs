@@ -111,7 +111,7 @@ fn reward_scores_are_unchanged_by_outages_and_signals() {
 }
 
 #[test]
-fn outage_beyond_the_timeout_stops_the_run_despite_otherwise() {
+fn outage_beyond_the_timeout_stops_the_run_despite_a_fallback_value() {
     for error in ["ConnectionError('down')", "RuntimeError('down')"] {
         growing(std::time::Duration::from_secs(1), |limit| {
             let seconds = limit.as_secs();
@@ -137,7 +137,7 @@ fn outage_beyond_the_timeout_stops_the_run_despite_otherwise() {
 }
 
 #[test]
-fn otherwise_applies_until_five_whole_batches_fail() {
+fn otherwise_option_applies_until_five_whole_batches_fail() {
     let folder = folder();
     let workers = start_workers(&folder, "python(\"user.py:each\", timeout: 5");
     assert_eq!(score(&workers, &["1", "crash", "connects", "x"]), Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75)));

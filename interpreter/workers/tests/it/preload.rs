@@ -32,7 +32,7 @@ fn play(options: &str) -> Result<(f64, String), String> {
 }
 
 #[test]
-fn preload_is_suggested_and_changes_no_random_number() {
+fn preload_option_is_suggested_and_changes_no_random_number() {
     let option = r#"preload: ["large"]"#;
     let (reward, help) = play("").unwrap();
 

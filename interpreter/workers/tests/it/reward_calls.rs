@@ -164,7 +164,7 @@ fn async_function_runs_all_calls_concurrently() {
 }
 
 #[test]
-fn none_leaves_a_response_to_other_rewards() {
+fn reward_returning_none_leaves_a_response_to_other_rewards() {
     let text = "def score(completions, task, **kwargs):\n\
                 \x20   return [1.0 if t == 'math' else None for t in task]\n";
     let (workers, _folder) = start_workers(text, &[RESPONSE, ("task", Elem::Text)], Some(0.0)).unwrap();

@@ -106,7 +106,7 @@ fn trl_function_is_called_once_per_batch_with_lists() {
 }
 
 #[test]
-fn trl_none_is_a_failure_without_otherwise() {
+fn trl_reward_returning_none_fails_without_a_fallback_value() {
     let folder = script(
         "rules.py",
         "def score(completions, answer, **kwargs):\n\
@@ -293,7 +293,7 @@ fn http_reward_reports_malformed_replies() {
 }
 
 #[test]
-fn http_outage_or_total_refusal_stops_the_run_despite_otherwise() {
+fn http_outage_or_total_refusal_stops_the_run_despite_a_fallback_value() {
     let folder = tempfile::tempdir().unwrap();
     let mut reward = http(String::new());
     reward.otherwise = Some(rlhf_lang::graph::Const::Float(-1.0));

@@ -90,7 +90,7 @@ fn exception_stops_the_run_with_line_and_traceback() {
 }
 
 #[test]
-fn otherwise_replaces_failures_and_counts_them() {
+fn otherwise_option_replaces_failures_and_counts_them() {
     let mut setup = Setup::new(
         "import os, sys\n\
          def score(x):\n\
@@ -124,7 +124,7 @@ fn otherwise_replaces_failures_and_counts_them() {
 }
 
 #[test]
-fn otherwise_does_not_cover_a_reward_that_always_fails() {
+fn otherwise_option_does_not_cover_a_reward_that_always_fails() {
     let mut setup = Setup::new("def score(x):\n    return 1 / len(x[5:])\n");
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     let workers = setup.start_workers().unwrap();

@@ -37,7 +37,7 @@ const CRITIC: &str = "model critic = scalar(base, per: token, optim: adamw(lr: 1
 const JUDGE: &str = "model judge = scalar(\"judge\", per: response)";
 
 #[test]
-fn value_gives_token_values_and_an_end_value_in_one_pass() {
+fn value_verb_gives_token_values_and_an_end_value_in_one_pass() {
     let g = graph(CRITIC, "v = value(critic, roll)\nlog v: mean(v), end: mean(v.end)");
     let shown = types(&g);
     assert!(shown.contains(&"v: float[B, G, T]".into()), "{shown:?}");
@@ -47,13 +47,13 @@ fn value_gives_token_values_and_an_end_value_in_one_pass() {
 }
 
 #[test]
-fn score_gives_one_number_per_response() {
+fn score_verb_gives_one_number_per_response() {
     let g = graph(JUDGE, "s = score(judge, roll)\nlog s: mean(s)");
     assert!(types(&g).contains(&"s: float[B, G]".into()));
 }
 
 #[test]
-fn value_inside_train_is_an_output_of_the_train_node() {
+fn value_verb_inside_train_is_an_output_of_the_train_node() {
     let g = graph(CRITIC, "old = value(critic, roll)\ntrain critic { minimize mean((value(critic, roll) - old) ^ 2) }");
     let train = g.dag.order().find_map(|id| match &g.dag.node(id).kind {
         NodeKind::Train(t) => Some(t.clone()),
@@ -93,7 +93,7 @@ fn models_take_adapters_and_random_weights() {
 }
 
 #[test]
-fn state_is_updated_by_exactly_one_next() {
+fn state_is_updated_by_exactly_one_next_statement() {
     let g =
         graph("state beta: float = 0.1", "log beta: beta\nnext beta = if mean(r) > 0.5 then beta * 2 else beta / 2");
     let next = g.dag.order().find(|id| matches!(g.dag.node(*id).kind, NodeKind::Next { .. }));
@@ -137,7 +137,7 @@ fn ema_update_runs_after_training_and_after_reads() {
 }
 
 #[test]
-fn rows_restricts_values_to_the_selected_rows() {
+fn rows_statement_restricts_values_to_the_selected_rows() {
     let g = graph(
         "",
         "rows D = B where std(r, G) > 0, limit: 2\nhalf = sum(r, [D, G])\nlog half: half\ntrain policy {\n  lp = logp(policy, roll)\n  minimize -mean(mean(clamp(lp, -9, 0) * r, T), [D, G])\n}",
@@ -162,7 +162,7 @@ fn rows_restricts_values_to_the_selected_rows() {
 }
 
 #[test]
-fn pick_and_top_create_new_token_axes() {
+fn pick_and_top_functions_create_new_token_axes() {
     let g = graph(
         "",
         "best = pick(roll, G, argmax(r, G))\ntwo = top(roll, G, by: r, k: 2)\nold = pick(roll.logp, G, argmax(r, G))\ntrain policy {\n  a = logp(policy, best)\n  b = logp(policy, two)\n  minimize -mean(mean(a - old, T)) - mean(mean(b, T), [B, G])\n}",
@@ -207,7 +207,7 @@ fn generate_accepts_one_prompt_per_response() {
 }
 
 #[test]
-fn place_accepts_layouts_and_rejects_numeric_options() {
+fn place_block_accepts_layouts_and_rejects_numeric_options() {
     let g = graph(
         "place test on cluster(nodes: 1, gpus: 4) {\n  roll on gpus(0, 4) { tp: 2 }\n  train policy on gpus(0, 4) { dp: 4, zero: 1, micro: 8, offload: host, recompute: true }\n}",
         "log b: mean(r)",

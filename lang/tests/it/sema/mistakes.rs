@@ -106,7 +106,7 @@ fn misused_prefixes_conditions_and_roles_are_refused() {
 }
 
 #[test]
-fn stale_ratio_spares_a_regression_on_rewards() {
+fn stale_ratio_lint_accepts_a_regression_on_rewards() {
     let program =
         PROGRAM.replace("over D {", "over D, epochs: 2 {").replace("chat(question))", "chat(question), stale: 1)");
     for (gain, warns) in [
@@ -127,7 +127,7 @@ fn stale_ratio_spares_a_regression_on_rewards() {
 }
 
 #[test]
-fn answer_takes_a_boolean_end() {
+fn end_option_of_answer_verb_must_be_a_boolean() {
     let variants = [(")[W:", ", end: false)[W:", ""), (")[W:", ", end: 0)[W:", "E017")];
     assert_codes(PREFIX_RFT, &variants);
 }

@@ -151,7 +151,7 @@ fn trial_handles_any_group_size() {
 }
 
 #[test]
-fn none_in_loss_does_not_suggest_a_default_for_a_key() {
+fn none_in_loss_lint_suggests_no_default_for_a_grouping_key() {
     let body = "said = last_number(roll.text)\ntrain policy { minimize -mean(logp(policy, roll) * (said + sum(1, G, by: said))) }";
     let actual = check(&PROGRAM.replace("WITH", "").replace("BODY", body), &[]).diagnostics;
     let help = actual.into_iter().find(|d| d.code == "M134").and_then(|d| d.help);
@@ -159,7 +159,7 @@ fn none_in_loss_does_not_suggest_a_default_for_a_key() {
 }
 
 #[test]
-fn trial_follows_selections_and_keys() {
+fn loss_trial_finds_mistakes_through_selections_and_keyed_reductions() {
     let cases = [
         ("best = pick(roll, G, argmax(-r, G)); train policy { minimize -mean(logp(policy, best)) }", "less likely"),
         ("best = top(roll, G, by: -r, k: 2); train policy { minimize -mean(logp(policy, best)) }", "less likely"),

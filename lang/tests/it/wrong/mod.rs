@@ -119,7 +119,7 @@ fn cases_state_the_origin_of_their_mistake() {
 }
 
 #[test]
-fn cases_include_45_from_public_reports() {
+fn wrong_programs_include_at_least_45_from_public_reports() {
     let all = programs();
     let cited = all.iter().filter(|w| w.origin.starts_with("Modelled on "));
     assert!(cited.count() >= 45);

@@ -70,7 +70,7 @@ fn episode_without_a_request_does_not_change_the_baseline() {
 }
 
 #[test]
-fn preload_shares_only_the_named_modules() {
+fn preload_option_shares_only_the_named_modules() {
     let (scene, ran) = run(r#""app.py:lazy", preload: ["plain"]"#, &[[", stale: 0..1", ""]]);
     assert_says(&ran, 0, "");
     assert_eq!(["reward", "app/plain", "app/keyed"].map(|name| curve(&scene, name)[1]), [1.0, 1.0, 0.0]);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn slow_failed_episode_gets_otherwise_without_affecting_others() {
+fn slow_failed_episode_gets_the_fallback_reward_without_affecting_others() {
     let scene = scene();
     let once = |name: &str, options: &str| program(name, options).replace("iterations: 2", "iterations: 1");
     let baseline = samples(&scene, "sound", &once("Dice", ""));

@@ -124,7 +124,7 @@ fn diverged_replay_restarts_the_episode_and_resets_its_age() {
 }
 
 #[test]
-fn four_slices_take_a_quarter_of_the_decode_steps() {
+fn partial_rollouts_in_four_slices_take_a_quarter_of_the_decode_steps() {
     let [whole, sliced] = ["0", "0..3"].map(|stale| {
         let scene = scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}, min_tokens: 24")));
         samples(&scene, "run", &["--iterations", "1"]);

@@ -71,7 +71,7 @@ fn newer_checkpoint_survives_a_restart_from_an_older_state() {
 }
 
 #[test]
-fn keep_best_counts_an_evaluation_repeated_on_resuming() {
+fn keep_best_flag_counts_an_evaluation_repeated_on_resuming() {
     let scene = scene("assert not os.path.exists('broken')");
     let eval = "data held = jsonl(\"held.jsonl\") { question: text }\neval every 1 over held {\n log peak: 0 * mean(own(question)) - abs(iteration - 2)\n}\n";
     scene.write("p.rlhf", &format!("{PROGRAM}{eval}"));

@@ -144,7 +144,7 @@ fn judge_failure_stops_the_run_after_bounded_retries() {
 }
 
 #[test]
-fn judge_retries_rate_limits_and_uses_otherwise_for_a_failing_prompt() {
+fn judge_retries_rate_limits_and_uses_the_fallback_value_for_a_failing_prompt() {
     let scene = Scene::new();
     let count = AtomicUsize::new(0);
     let poison = Mutex::new(None);
@@ -167,7 +167,7 @@ fn judge_retries_rate_limits_and_uses_otherwise_for_a_failing_prompt() {
 }
 
 #[test]
-fn rejected_judge_key_stops_the_run_despite_otherwise() {
+fn rejected_judge_key_stops_the_run_despite_a_fallback_value() {
     let scene = Scene::new();
     let url = serve(|_| Reply::Raw(401, "", String::new()));
     scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &grade(&url, ", otherwise: 0")).replace("G: 4", "G: 2"));

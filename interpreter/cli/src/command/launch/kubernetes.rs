@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_is_a_valid_host_name() {
+    fn job_name_is_a_valid_host_name() {
         assert_eq!(name("grpo"), "rlhf-grpo");
         assert_eq!(name("My_Run.v2"), "rlhf-my-run-v2");
         assert_eq!(name("_"), "rlhf");

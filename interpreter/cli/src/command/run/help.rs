@@ -162,7 +162,7 @@ mod tests {
     use rlhf_lang::source::Span;
 
     #[test]
-    fn params_shows_type_range_default_and_doc() {
+    fn param_help_shows_type_range_default_and_doc() {
         let mut param = Param {
             name: "clip".into(),
             ty: "float".into(),

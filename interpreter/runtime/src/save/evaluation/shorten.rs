@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn to_fit_keeps_both_ends_of_a_long_text() {
+    fn shortening_keeps_both_ends_of_a_long_text() {
         let sample = json!({ "prompt": "Why?", "response": format!("First {} last", "é\n".repeat(30_000)) });
         assert_eq!(to_fit(&sample.to_string(), 200_000), sample);
 
@@ -83,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    fn to_fit_bounds_an_episode_of_many_turns() {
+    fn shortening_bounds_an_episode_of_many_turns() {
         let turns = vec![json!({ "role": "user", "content": "again" }); 500];
         let short = to_fit(&json!({ "prompt": turns, "messages": turns, "response": "42" }).to_string(), 1_000);
         assert!(short.to_string().len() <= 1_000 && short["response"] == "42", "{short}");
     }
 
     #[test]
-    fn to_fit_leaves_no_part_of_a_secret() {
+    fn shortening_leaves_no_part_of_a_secret() {
         secrets::learn_param("password", "QZQZQZQZQZQZQZQZQZQZQZ7");
         let line = json!({ "response": "QZQZQZQZQZQZQZQZQZQZQZ7 ".repeat(2_000) }).to_string();
         let short = to_fit(&line, 1_000).to_string();

@@ -141,7 +141,7 @@ fn lora_step_changes_only_the_targets() -> Outcome {
 }
 
 #[test]
-fn anchor_shares_the_lora_base_of_the_same_dtype() -> Outcome {
+fn reference_copy_shares_the_lora_base_of_the_same_dtype() -> Outcome {
     let model = language(Dtype::F32)?;
     let anchor = model.anchor(Dtype::F32);
     assert_eq!(anchor.flat().data_ptr(), model.anchor(Dtype::F32).flat().data_ptr());
@@ -268,7 +268,7 @@ fn adapter_config_has_the_fields_that_peft_needs() -> Outcome {
 }
 
 #[test]
-fn lora_on_tables_changes_the_chosen_rows_and_survives_saving() -> Outcome {
+fn lora_on_embeddings_changes_the_chosen_rows_and_survives_saving() -> Outcome {
     let with_tokens = LoraConfig { tokens: vec![3, 7], ..lora(&["q_proj"]) };
     for config in [with_tokens, lora(&["q_proj", "lm_head"])] {
         let base = folder("llama-tied-gqa");
