@@ -42,6 +42,8 @@ pub(crate) struct Env {
     pub columns: bool,
     /// Names that are bound further down, with their spans, for a better message.
     pub later: Vec<(String, Span)>,
+    /// Names that an earlier `train` block has bound and that ended with it, also for a better message.
+    pub ended_with_train: Vec<(String, Span)>,
     /// Whether a statement failed to parse, and so may have bound any name.
     pub has_unparsed_names: bool,
     /// Whether a value failed to parse, and so may have introduced axes.
@@ -234,6 +236,10 @@ impl Sema<'_> {
             error = error
                 .label(defined, "the task has it")
                 .help("add it to the names that the program imports from its task");
+        } else if let Some((_, bound)) = env.ended_with_train.iter().find(|(ended, _)| ended == name) {
+            error = error
+                .label(*bound, "it exists only inside this `train` block")
+                .help("move this line into that block, where `log` works too");
         } else if let Some(similar) = self.near_column(name, env) {
             error = Diagnostic::error(Code::UnknownName, span, format!("no column `{name}` in this dataset"))
                 .help(format!("a similar one: `{similar}`"))

@@ -81,6 +81,7 @@ impl Sema<'_> {
         self.warn_unused(env, first_local);
         env.locals.truncate(first_local);
         env.later = outer_later;
+        env.ended_with_train.extend(bound_names(body));
         let forwards = self.train_block.take().map_or(vec![], |l| l.forwards);
         self.trained.push((model, name.span));
 

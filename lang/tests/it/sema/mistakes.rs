@@ -132,6 +132,16 @@ fn end_option_of_answer_verb_must_be_a_boolean() {
     assert_codes(PREFIX_RFT, &variants);
 }
 
+#[test]
+fn name_used_after_its_train_block_points_at_its_binding() {
+    let program =
+        include_str!("../../../../algorithms/grpo.rlhf").replace("log reward:", "log cost: mean(loss), reward:");
+    let diagnostics = check(&program, &[]).diagnostics;
+
+    let error = diagnostics.iter().find(|diagnostic| diagnostic.code == "E010").expect("`loss` is unknown");
+    assert_eq!(Some(error.labels[1].span.lo as usize), program.find("loss ="));
+}
+
 fn assert_codes(program: &str, variants: &[(&str, &str, &str)]) {
     let wrong = variants.iter().filter_map(|(old, new, expected)| {
         assert!(program.contains(old), "{old}");
