@@ -400,7 +400,11 @@ impl RewardWorkers {
         let value = if is_text { "\"\"" } else { "0" };
         let help = match &self.suspended_otherwise {
             Some(declared) => format!("in a run `otherwise: {declared}` is used instead"),
-            None => format!("`otherwise: {value}` would give such a call a value and let the run continue"),
+            None => format!(
+                "`otherwise: {value}` would give such a call a value and let the run continue. On the command line, \
+                 that is `{}.otherwise={value}`",
+                self.reward.name
+            ),
         };
         self.error(&format!("{at}: {}", failure.summary()), failure, &help)
     }

@@ -115,8 +115,8 @@ impl Outage {
     /// The error that ends a run after an outage.
     pub fn error(&self, what: &str) -> Box<Diagnostic> {
         let message = format!("{} is unavailable: {what}", self.subject);
-        let help = "`otherwise` does not apply to outages; resume the run when the service is back. `timeout:` sets how \
-            long a run waits";
+        let help = "`otherwise` does not apply to outages; resume the run when the service is back, or repeat its \
+            command if it has saved nothing yet. The option `timeout` sets how long a run waits";
         Box::new(Diagnostic::error(self.code, self.span, message).help(help))
     }
 }
