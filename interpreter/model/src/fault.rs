@@ -7,7 +7,8 @@ use std::sync::{Mutex, PoisonError};
 
 use rlhf_base::progress;
 use rlhf_comm::{CommError, CommErrorKind};
-use rlhf_graph::diag::{Code, Diagnostic, Label, Level, NO_CODE};
+pub(crate) use rlhf_graph::diag::Code;
+use rlhf_graph::diag::{Diagnostic, Label, Level, NO_CODE};
 use rlhf_graph::source::Span;
 use rlhf_kernels::{KernelError, KernelErrorKind};
 use rlhf_plan::job::Event;

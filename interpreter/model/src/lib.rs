@@ -26,11 +26,10 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rlhf_comm::World;
-use rlhf_graph::diag::Code;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
-use fault::{Fault, FaultKind, Result};
+use fault::{Code, Fault, FaultKind, Result};
 use lora::adapted::LocalAdapters;
 use ops::linear::{Matrix, Weight};
 use parallel::zero::{Storage, ZeroShards};

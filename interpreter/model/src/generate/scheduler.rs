@@ -17,7 +17,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use rlhf_graph::diag::Code;
 use rlhf_image::tokens::{SequenceImages, is_image};
 use rlhf_kernels::attention::Prefix;
 use rlhf_kernels::sample::{Draw, SampleError};
@@ -31,7 +30,7 @@ use super::sampling::{DrawResult, receive_draws, send_draws};
 use super::{CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row};
 use crate::Model;
 use crate::executors::PrefillChunk;
-use crate::fault::{Fault, Result};
+use crate::fault::{Code, Fault, Result};
 
 /// The constants of a generation call.
 #[derive(Clone, Copy)]

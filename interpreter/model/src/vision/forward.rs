@@ -10,12 +10,11 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::vision::{Linear, NormLayer, PositionTable, Projector, Tower, TowerBlock};
 use rlhf_checkpoint::{Activation, NormKind};
-use rlhf_graph::diag::Code;
 use rlhf_kernels::cuda::nvtx;
 use tch::{Device, Kind, Tensor};
 
 use super::{TowerAttention, TowerSource};
-use crate::fault::{Fault, Result, heartbeat};
+use crate::fault::{Code, Fault, Result, heartbeat};
 use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
 use crate::io::load::full_name;
 use crate::ops::{biased, times, wide};

@@ -1,12 +1,11 @@
 //! The input of a tower: an image resized, split and normalized as its processor does.
 
 use rlhf_checkpoint::vision::processor::{Filter, Processor, Sizing};
-use rlhf_graph::diag::Code;
 use rlhf_image::tokens::{ImageSpan, View};
 use rlhf_image::{Pixels, Size, Tiling, store};
 use tch::{Kind, Tensor};
 
-use crate::fault::{Fault, Result};
+use crate::fault::{Code, Fault, Result};
 
 /// All tiles of a span's image, each u8 `[height, width, 3]`. A grid is one tile.
 pub(super) fn tiles(span: ImageSpan, processor: &Processor) -> Result<Vec<Tensor>> {
