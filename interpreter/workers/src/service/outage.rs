@@ -116,7 +116,7 @@ impl Outage {
     pub fn error(&self, what: &str) -> Box<Diagnostic> {
         let message = format!("{} is unavailable: {what}", self.subject);
         let help = "`otherwise` does not apply to outages; resume the run when the service is back, or repeat its \
-            command if it has saved nothing yet. The option `timeout` sets how long a run waits";
+            command if it has saved nothing yet. `timeout:` sets how long a run waits";
         Box::new(Diagnostic::error(self.code, self.span, message).help(help))
     }
 }
