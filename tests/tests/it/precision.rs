@@ -159,7 +159,7 @@ fn rounding_defaults_to_nearest_for_older_runs() {
 }
 
 #[test]
-fn loading_f32_as_bf16_keeps_small_updates() {
+fn small_finetuning_deltas_survive_loading_as_bf16() {
     let scene = scene();
     train(&scene, "f32", &[], "");
     train(&scene, "read", &[], "base=f32/policy lr=0 --dtype bf16");

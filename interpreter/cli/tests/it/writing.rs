@@ -108,7 +108,7 @@ fn check_truncates_a_long_line_around_the_error() {
 }
 
 #[test]
-fn graph_shows_versions_axes_prompts_and_stops() {
+fn graph_shows_versions_axes_prompts_and_stop_conditions() {
     let scene = Scene::scripted();
     let program = PROGRAM.replace("question, temperature: 1", "\"Sum: \" + question, temperature: 1, stop: \"\\n\"");
     scene.write("sums.rlhf", &program);

@@ -132,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn compile_handles_replaced_words(edits in prop::collection::vec((0usize..1000, 0usize..1000), 1..4)) {
+    fn compile_never_panics_on_replaced_words(edits in prop::collection::vec((0usize..1000, 0usize..1000), 1..4)) {
         let compiled = compile_checked(&swapped(&edits));
         if let Some(graph) = &compiled.graph {
             show::text(graph);

@@ -228,7 +228,7 @@ fn metrics_do_not_overwrite_each_other() {
 }
 
 #[test]
-fn counts_and_options_have_limits() {
+fn counts_and_options_out_of_range_are_rejected() {
     let optim = |options: &str| only_message(&program("log a: mean(r)").replace("lr: 1e-5", options));
     for (options, expected) in [
         ("1e-5, beta1: 1", "`beta1` cannot be 1 | it must be at least 0 and below 1"),

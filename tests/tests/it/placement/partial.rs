@@ -86,7 +86,7 @@ fn slow_partial_rollouts_match_whole_rollouts_without_updates() {
 }
 
 #[test]
-fn slow_partial_rollout_prompt_reads_the_state_of_its_first_iteration() {
+fn slow_partial_rollout_keeps_the_prompt_it_started_with() {
     let scene =
         resumes_under_any_plan(&PROGRAM.replace("OPTIONS", "stale: 0..3").replace("text(iteration)", "text(level)"));
     assert_eq!(curve(&scene, "whole", "age"), [0.0, 1.0, 2.0, 3.0, 3.0, 3.0]);

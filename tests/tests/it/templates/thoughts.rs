@@ -150,7 +150,7 @@ fn thought_stays_inline_only_if_its_tags_are_visible() {
 }
 
 #[test]
-fn agent_messages_reach_the_prompt_or_stop_the_run() {
+fn run_fails_if_the_template_drops_an_agent_message() {
     let model = model("deepseek", "<｜end▁of▁sentence｜>");
     let turns = ["So.<｜end▁of▁sentence｜>"; 2];
     let late = json!([
