@@ -27,7 +27,7 @@ pub fn comparison_page(runs: &[Run]) -> String {
 
     let runs = all_runs(variants);
     let metrics = Metrics::of(variants, metrics::series);
-    let shown = metrics::results(&runs);
+    let shown = metrics::first_screen(&runs);
     let mean_time = |v: &Variant| v.runs.iter().map(Run::seconds).sum::<f64>() / v.runs.len() as f64;
     let time = row("time", variants.iter().map(|v| Some(duration(mean_time(v)))));
 

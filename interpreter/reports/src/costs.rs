@@ -218,7 +218,7 @@ impl Resource {
 
 /// The evaluation metrics that the most variants have in common, the main one first.
 fn measures(variants: &[Variant]) -> Vec<String> {
-    let names = Vec::from_iter(all_runs(variants).into_iter().flat_map(metrics::measures));
+    let names = Vec::from_iter(all_runs(variants).into_iter().flat_map(metrics::evaluation_names));
     let names = distinct(names.iter().map(String::as_str));
     let coverage = |name: &str| variants.iter().filter_map(|variant| variant.summary(Phase::Evaluation, name)).count();
     let widest = names.iter().map(|name| coverage(name)).max();

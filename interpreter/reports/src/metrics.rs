@@ -103,7 +103,7 @@ pub fn summaries(run: &Run, phase: Phase) -> Vec<(String, Summary)> {
 }
 
 /// The names of the evaluation metrics, the main one first. A length or a standard error counts only if it is the main one.
-pub fn measures(run: &Run) -> Vec<String> {
+pub fn evaluation_names(run: &Run) -> Vec<String> {
     let ranked = ranked(run, Phase::Evaluation).into_iter().enumerate();
     ranked
         .filter(|(position, series)| *position == 0 || !series.is_about(LENGTH) && series.name != "standard_error")
@@ -112,7 +112,7 @@ pub fn measures(run: &Run) -> Vec<String> {
 }
 
 /// The metrics on the first screen of a page: evaluations, then the main training metric.
-pub fn results(runs: &[&Run]) -> Vec<(Phase, String)> {
+pub fn first_screen(runs: &[&Run]) -> Vec<(Phase, String)> {
     let names = |phase: Phase, per_run: usize| {
         let mut seen = BTreeSet::new();
         let metrics = runs.iter().flat_map(move |run| ranked(run, phase).into_iter().take(per_run));
@@ -131,7 +131,7 @@ pub fn is_among(series: &Series, results: &[(Phase, String)]) -> bool {
 
 /// Returns the leading series of a run, and then all others in the order of the program.
 pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
-    let (leading, mut others) = untimed(run);
+    let (leading, mut others) = series_without_time(run);
     others.extend(derived("seconds", run, |r| Some(r.total_seconds)));
     (leading, others)
 }
@@ -143,7 +143,7 @@ fn derived(name: &str, run: &Run, value: fn(&Report) -> Option<f64>) -> Option<S
 }
 
 /// [`series`] without the time of the iterations.
-pub fn untimed(run: &Run) -> (Vec<Series>, Vec<Series>) {
+pub fn series_without_time(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let tokens = |r: &Report| Some(r.sampled_tokens as f64).filter(|n| *n > 0.0);
     let metrics = logged(run).into_iter().chain(derived("sampled tokens", run, tokens));
     let (mut leading, mut others): (Vec<_>, Vec<_>) = metrics.partition(|s| s.steps.is_empty());

@@ -39,8 +39,8 @@ pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
     let iterations = iterations(&runs)?;
 
     // The metrics at the top of the sweep's page come first. Other headline metrics follow, up to two rows of panels.
-    let mut shown = metrics::results(&runs);
-    for series in runs.iter().flat_map(|run| metrics::untimed(run).0) {
+    let mut shown = metrics::first_screen(&runs);
+    for series in runs.iter().flat_map(|run| metrics::series_without_time(run).0) {
         let metric = (phase(&series), series.name);
         let is_logged = || variants.iter().any(|v| v.summary(metric.0, &metric.1).is_some());
         if shown.len() < 2 * SMALL.columns && !shown.contains(&metric) && is_logged() {

@@ -22,7 +22,7 @@ const MARKS: usize = 40;
 /// beside the forecast.
 pub fn report_page(run: &Run) -> String {
     let runs = &[run];
-    let mut shown = metrics::results(runs);
+    let mut shown = metrics::first_screen(runs);
     // If the page shows a held-out gain with its paired standard error, the standard error of a single evaluation is
     // left out, since the two are easily confused.
     shown.retain(|(_, name)| name != "standard_error" || run.held_out.gains.is_empty());

@@ -31,7 +31,8 @@ impl Sweep {
         let variants = &self.variants;
         let title = self.title();
         let runs = all_runs(variants);
-        let (metrics, shown) = (Metrics::of(variants, metrics::untimed), metrics::results(&runs));
+        let metrics = Metrics::of(variants, metrics::series_without_time);
+        let shown = metrics::first_screen(&runs);
         let size = [count(variants.len(), "variant"), count(self.seeds, "seed")];
         let notes = Vec::from_iter(self.mixed_inputs().into_iter().chain(self.omissions.clone()));
 

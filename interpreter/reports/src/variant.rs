@@ -94,7 +94,7 @@ pub fn all_runs(variants: &[Variant]) -> Vec<&Run> {
 
 /// The headline metrics as cells of text: a header, then a row per variant with its name and its number of seeds.
 pub fn results_table(variants: &[Variant]) -> Vec<Vec<String>> {
-    let shown = metrics::results(&all_runs(variants));
+    let shown = metrics::first_screen(&all_runs(variants));
     let titles = shown.iter().map(|(phase, name)| phase.title(name));
     let header = ["variant".into(), "seeds".into()].into_iter().chain(titles);
 

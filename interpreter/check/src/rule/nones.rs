@@ -97,6 +97,7 @@ impl Parse {
         let guards = |other: &Expr| match other.op {
             // The parse is in a branch; argument 0 is the condition.
             Op::Select => other.args[1..].iter().any(reads),
+            // Argument 1 selects the rows. If it reads the parse, then the parse is computed in all rows.
             Op::Restrict(_) => !reads(&other.args[1]),
             _ => false,
         };

@@ -161,9 +161,9 @@ pub struct GenerationRequest<'a> {
     pub sampling: &'a Sampling,
     /// The call's part of the random key.
     pub key: SampleKey,
-    /// Maximum running responses, as vLLM's `max_num_seqs`. No response depends on it.
+    /// Maximum running responses, as vLLM's `max_num_seqs`. It never changes the sampled tokens.
     pub max_rows: usize,
-    /// Capacity of the KV cache. No response depends on it; one that exceeds it alone gets what it needs.
+    /// Capacity of the KV cache. It never changes the sampled tokens, and grows if a single response does not fit.
     pub cache: CacheSize,
     /// The records to keep of an MoE's routing.
     pub routing: Option<RoutingDetail>,

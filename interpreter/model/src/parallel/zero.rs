@@ -338,7 +338,7 @@ impl Model {
     }
 
     /// All-gathers the replicas' master weights into the layout of [`Model::flat`].
-    pub fn exact(&self, master: &Tensor) -> Tensor {
+    pub fn all_gather_master(&self, master: &Tensor) -> Tensor {
         let shards = &self.zero_shards;
         if shards.zero == 0 {
             return master.shallow_clone();

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::estimate::forecast::Activity;
 use crate::estimate::lengths::RunLengths;
 
-/// The folder in a run directory with the recorded iterations. No model's name has a hyphen.
+/// The folder in a run directory with the recorded iterations. The hyphen prevents a clash with a model's folder.
 pub const FOLDER: &str = "rank-timelines";
 
 /// Number of files in [`FOLDER`]. They are overwritten in turn.
@@ -62,7 +62,7 @@ pub struct TimedSpan {
     pub end: u64,
     /// The part of the span that went to communication and to waiting for other ranks.
     pub waited: u64,
-    /// The rank's share of a model call, if the time depends on nothing else.
+    /// The rank's share of a model call. `None` unless these sizes alone determine the call's duration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<RankLoad>,
 }

@@ -361,7 +361,7 @@ impl LocalCopy {
             return Box::new(self.model.merged_pieces());
         }
         let master = self.optimizer.as_ref().and_then(|optimizer| optimizer.master());
-        let weights = master.map_or(self.model.flat().shallow_clone(), |shard| self.model.exact(shard));
+        let weights = master.map_or(self.model.flat().shallow_clone(), |shard| self.model.all_gather_master(shard));
         Box::new(std::iter::once((0, weights)))
     }
 

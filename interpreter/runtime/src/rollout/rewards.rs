@@ -208,7 +208,7 @@ impl<'a> Rewards<'a> {
         let called = self.called(id, frame)?;
         // For each call of this rank: its position among the calls that are made, and its element of the result. The
         // two differ if the node has a condition.
-        let (positions, indices): (Vec<usize>, Vec<usize>) =
+        let (positions, elements): (Vec<usize>, Vec<usize>) =
             called.iter().enumerate().filter(|(_, call)| caller_of[**call] == rank).unzip();
 
         // A caller in another section gets its arguments there.
@@ -228,7 +228,7 @@ impl<'a> Rewards<'a> {
         }
 
         let workers = callers.has(rank).then(|| started.workers()).transpose()?;
-        let context = workers.map(|workers| self.context(id, workers, &indices, frame));
+        let context = workers.map(|workers| self.context(id, workers, &elements, frame));
         let mut context = context.transpose()?.unwrap_or_default();
         if let Some((sampled, responses)) = &target {
             self.add_responses(&mut context, id, sampled, responses, &caller_in_section, frame)?;
@@ -237,7 +237,7 @@ impl<'a> Rewards<'a> {
         Ok(LocalCalls {
             node: id,
             workers: workers.map(Arc::as_ref),
-            arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, axes, shapes, &indices)?,
+            arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, axes, shapes, &elements)?,
             indices: positions,
             context,
             stream: frame.streamed_rewards.remove(&id),

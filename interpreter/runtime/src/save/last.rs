@@ -88,7 +88,7 @@ impl Saver<'_> {
                     SavePart::Models => self.snapshot(iteration, training.copies, &models, Replicas::All)?,
                     SavePart::State(kind) => {
                         let mut snapshot = self.snapshot(iteration, training.copies, &[], Replicas::All)?;
-                        self.save_resume_state(&mut snapshot, training, kind, logs.clone())?;
+                        self.add_resume_state(&mut snapshot, training, kind, logs.clone())?;
                         snapshot
                     }
                 };

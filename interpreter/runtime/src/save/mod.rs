@@ -273,7 +273,7 @@ impl<'a> Saver<'a> {
         let logs = if saves_state { self.sync_logs() } else { Ok(()) };
         let mut snapshot = self.snapshot(iteration, training.copies, &changed, Replicas::All)?;
         if saves_state {
-            self.save_resume_state(&mut snapshot, training, StateKind::Resume, logs)?;
+            self.add_resume_state(&mut snapshot, training, StateKind::Resume, logs)?;
         }
 
         // If a host copy would be too large, write synchronously from the live models.

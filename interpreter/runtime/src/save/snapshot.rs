@@ -1,6 +1,6 @@
 //! This rank's part of a save: the directories, and closures that fetch their tensors from the models.
 //!
-//! *Late* weights are the older version of a model with which a call with `stale` samples.
+//! A call marked `stale` samples from an older version of its model: the *late* weights.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -159,7 +159,7 @@ impl Saver<'_> {
     }
 
     /// Adds `<run>/resume-state` or `<run>/end-state`. `logs` says whether the metrics and samples up to here are on the disk.
-    pub(super) fn save_resume_state<'m>(
+    pub(super) fn add_resume_state<'m>(
         &self,
         snapshot: &mut Snapshot<'m>,
         training: &TrainingState<'m>,

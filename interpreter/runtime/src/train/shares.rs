@@ -2,6 +2,9 @@
 //!
 //! A share of a batch goes to all ranks of one data-parallel replica, or of the replicas that context parallelism joins. Each rank
 //! gets it from the holders in its own section.
+//!
+//! A response's *holder* is the member of a group that stores it: first a rank of the section, and after the transfer one of
+//! the call's shares.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -34,7 +37,7 @@ impl<'a> Shares<'a> {
         Shares { groups, ranks }
     }
 
-    /// A rollout with the responses that are `assigned` to this rank's share. Collective.
+    /// A rollout with the responses of this rank's share. `assigned` has the share of each response. Collective.
     pub fn fetch(&self, rollout: &Rollout, assigned: &[usize], contents: Contents, shapes: &Shapes) -> Result<Rollout> {
         let Some(section) = shapes.group() else {
             return Ok(rollout.clone());

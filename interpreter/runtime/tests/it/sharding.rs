@@ -255,7 +255,7 @@ fn master_weights_have_the_layout_of_the_model_at_every_zero_stage() {
             let grad = live.logp().ones_like();
             live.backward(model, &grad, None);
             optimizer.step(model, 1e-3, None);
-            let exact = model.exact(optimizer.master().expect("bf16 has exact weights beside it"));
+            let exact = model.all_gather_master(optimizer.master().expect("bf16 has exact weights beside it"));
             assert_eq!(exact.to_kind(Kind::BFloat16), *model.flat());
             assert_ne!(exact, model.flat().to_kind(Kind::Float));
         });

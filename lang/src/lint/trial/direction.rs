@@ -141,13 +141,13 @@ pub(super) fn reversed(ranking: &Ranking, rankings: &[Ranking]) -> Option<Diagno
     let is_mistake = |signal: &Signal| {
         let mut raised = ranking.with_effect(Effect::Raises).chain(ranking.with_effect(Effect::Unknown));
 
-        // The direction of an environment's reward or of a correct answer is certain.
-        if signal.kind >= SignalKind::Episode && is_policy(&ranking) && ranking.judges_subject(*signal) && !has_opponent
-        {
+        let has_certain_direction = matches!(signal.kind, SignalKind::Episode | SignalKind::Answer);
+        if has_certain_direction && is_policy(&ranking) && ranking.judges_subject(*signal) && !has_opponent {
             // Beside another reward, a match can be a penalty, as for a forbidden word.
-            return !raised.any(|other| {
+            let raises_another_reward = raised.any(|other| {
                 other.kind >= SignalKind::External && ranking.judges_subject(other) && !ranking.is_cost(other)
             });
+            return !raises_another_reward;
         }
 
         // Any other reward may be lowered on purpose: as a cost, or because another policy raises it.

@@ -2,6 +2,9 @@
 //!
 //! The trial assumes that every response is the empty text, and folds constants through the program. If a reward is
 //! then earned whatever the row's data is, the model can learn to say nothing.
+//!
+//! Majority voting groups responses by a *key*, their extracted answer. If a missing answer gets a default key, empty
+//! responses can win the vote.
 
 use std::collections::BTreeMap;
 
