@@ -3,13 +3,17 @@
 //! Each block of 64 weights in a row has an absmax scale, and each weight the nearest of sixteen levels. Blocks are aligned to
 //! the unsharded matrix, so quantised values do not depend on the sharding.
 
+#[cfg(target_arch = "x86_64")]
+mod avx2;
 mod plain;
 
+use std::cell::RefCell;
 use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
 
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
+use crate::panel::{LANES, Lanes};
 use crate::parallel::for_each_row;
 use crate::slices::{AsF32, Output, map_rows, slice, slice_mut};
 use crate::storage::{Elements, Matrix};
@@ -190,15 +194,28 @@ impl Nf4Rows<'_> {
         weights
     }
 
+    /// Calls `read` with the weights in f32, in a buffer that the thread reuses.
+    pub(crate) fn with_f32(self, read: impl FnOnce(&[f32])) {
+        thread_local! {
+            static BUFFER: RefCell<Vec<Lanes>> = const { RefCell::new(Vec::new()) };
+        }
+        BUFFER.with_borrow_mut(|buffer| {
+            buffer.resize(buffer.len().max(self.len().div_ceil(LANES)), Lanes::ZERO);
+            let weights = &mut Lanes::floats_mut(buffer)[..self.len()];
+            self.expand(weights);
+            read(weights);
+        });
+    }
+
     fn expand(&self, out: &mut [f32]) {
-        let mut row = vec![[0f32; 2]; self.pitch() * BLOCK / 2];
+        if self.columns == self.pitch() * BLOCK {
+            return expand_blocks(self.blocks, out.as_chunks_mut().0);
+        }
+
+        // The columns begin or end inside a block.
+        let mut row = vec![[0f32; BLOCK]; self.pitch()];
         for (out, blocks) in out.chunks_exact_mut(self.columns).zip(self.blocks.chunks_exact(self.pitch())) {
-            for (pairs, [a, b, c, d, codes @ ..]) in row.chunks_exact_mut(BLOCK / 2).zip(blocks) {
-                let levels = LEVELS.map(|level| level * f32::from_le_bytes([*a, *b, *c, *d]));
-                for (pair, code) in pairs.iter_mut().zip(codes) {
-                    *pair = [levels[usize::from(code & 15)], levels[usize::from(code >> 4)]];
-                }
-            }
+            expand_blocks(blocks, &mut row);
             out.copy_from_slice(&row.as_flattened()[self.skipped..][..self.columns]);
         }
     }
@@ -209,10 +226,39 @@ impl Nf4Rows<'_> {
     }
 }
 
+fn expand_blocks(blocks: &[[u8; BYTES]], out: &mut [[f32; BLOCK]]) {
+    #[cfg(target_arch = "x86_64")]
+    if crate::simd::avx2() {
+        // SAFETY: the CPU has the instructions.
+        return unsafe { avx2::expand_blocks(blocks, out) };
+    }
+    expand_blocks_portably(blocks, out);
+}
+
+fn expand_blocks_portably(blocks: &[[u8; BYTES]], out: &mut [[f32; BLOCK]]) {
+    for (out, [a, b, c, d, codes @ ..]) in out.iter_mut().zip(blocks) {
+        let levels = LEVELS.map(|level| level * f32::from_le_bytes([*a, *b, *c, *d]));
+        for (pair, code) in out.as_chunks_mut().0.iter_mut().zip(codes) {
+            *pair = [levels[usize::from(code & 15)], levels[usize::from(code >> 4)]];
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::variant::trials::{all, assert_near, numbers};
+
+    #[test]
+    fn expand_blocks_is_bit_identical_to_the_portable_code_for_every_byte() {
+        let bytes = Vec::from_iter(0..=u8::MAX);
+        let blocks = Vec::from_iter(bytes.chunks(BLOCK / 2).flat_map(|codes| [&0.3f32.to_le_bytes(), codes].concat()));
+
+        let [mut actual, mut expected] = [[[0f32; BLOCK]; 8]; 2];
+        expand_blocks(blocks.as_chunks().0, &mut actual);
+        expand_blocks_portably(blocks.as_chunks().0, &mut expected);
+        assert_eq!(actual, expected);
+    }
 
     #[test]
     fn nf4_rounds_any_column_range_to_nearest_normal_quantiles() -> Result<(), KernelError> {
