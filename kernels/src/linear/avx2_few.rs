@@ -7,21 +7,21 @@
 
 use std::arch::x86_64::*;
 
+use super::avx2_pairs;
+use super::avx2_words::{LOAD_BYTES, WORDS, element, load_transposed};
 use super::tile::WeightElement;
 use crate::panel::{LANES, Lanes, Panels};
 
-/// The largest number of rows.
-const FEW: usize = 4;
+/// The largest number of rows. More than four go to [`avx2_pairs`].
+const FEW: usize = 8;
 /// Output features per register.
-const GROUP: usize = 8;
+const GROUP: usize = WORDS;
 /// Output features of the largest tile.
 pub(super) const TILE: usize = 2 * GROUP;
-/// Bytes of a weight row per load.
-const LOAD: usize = size_of::<__m128>();
 
 /// The last panel of a product's input, if it has at most [`FEW`] rows.
 pub(super) struct FewRows {
-    /// Rows, padded to a power of two.
+    /// Rows: one, or padded to an even number.
     rows: usize,
     /// `[in][rows]`. Every thread reads it, and a whole panel would move more cache lines between their cores.
     values: Vec<f32>,
@@ -31,16 +31,24 @@ impl FewRows {
     /// None if this kernel cannot compute the last panel of `x`.
     pub fn new(x: &Panels) -> Option<FewRows> {
         let live = x.rows() % LANES;
-        let has_whole_loads = x.features().is_multiple_of(LOAD / size_of::<u16>());
+        let has_whole_loads = x.features().is_multiple_of(LOAD_BYTES / size_of::<u16>());
         if !(1..=FEW).contains(&live) || !has_whole_loads || !crate::simd::avx2() {
             return None;
         }
 
-        let rows = live.next_power_of_two();
         let panel = x.panel(x.panels() - 1);
-        // Element `at` is lane `at % rows` of feature `at / rows`; `rows` is a power of two.
-        let values = (0..panel.len() * rows).map(|at| panel[at >> rows.ilog2()].0[at & (rows - 1)]);
-        Some(FewRows { rows, values: values.collect() })
+        Some(match live {
+            1 => FewRows::of::<1>(panel),
+            2 => FewRows::of::<2>(panel),
+            3 | 4 => FewRows::of::<4>(panel),
+            5 | 6 => FewRows::of::<6>(panel),
+            _ => FewRows::of::<FEW>(panel),
+        })
+    }
+
+    fn of<const R: usize>(panel: &[Lanes]) -> FewRows {
+        let values = Vec::from_iter(panel.iter().map(|lanes| lanes.0.as_chunks::<R>().0[0]));
+        FewRows { rows: R, values: values.into_flattened() }
     }
 
     /// `out[n][row] = Σ_k w[n][k] · x[k][row]` for whole tiles of features. Other lanes become 0.
@@ -50,12 +58,15 @@ impl FewRows {
     }
 
     fn in_groups<E: WeightElement, const G: usize>(&self, w: &[E], out: &mut [Lanes]) {
+        let pairs = self.values.as_chunks::<2>().0;
         // SAFETY: a `FewRows` exists only on a CPU with AVX2 and FMA.
         unsafe {
             match self.rows {
                 1 => tiles::<E, G, 1>(self.values.as_chunks().0, w, out),
                 2 => tiles::<E, G, 2>(self.values.as_chunks().0, w, out),
-                _ => tiles::<E, G, FEW>(self.values.as_chunks().0, w, out),
+                4 => tiles::<E, G, 4>(self.values.as_chunks().0, w, out),
+                6 => avx2_pairs::tiles::<E, 3>(pairs.as_chunks().0, w, out),
+                _ => avx2_pairs::tiles::<E, 4>(pairs.as_chunks().0, w, out),
             }
         }
     }
@@ -81,7 +92,7 @@ fn tiles<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[
 fn tile<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[E]) -> [[__m256; R]; G] {
     let inputs = x.len();
     assert_eq!(w.len(), G * GROUP * inputs);
-    let per_load = LOAD / size_of::<E>();
+    let per_load = LOAD_BYTES / size_of::<E>();
     let mut sums = [[_mm256_setzero_ps(); R]; G];
     let mut cursor = w.as_ptr();
     // The next tile's weights follow these; each group is prefetched in two streams, which read faster than one.
@@ -94,46 +105,18 @@ fn tile<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[E
                 _mm_prefetch::<_MM_HINT_T1>(prefetch.wrapping_add(stream_bytes.wrapping_mul(half)));
             }
 
-            let mut add = |k: usize, weights| {
-                for (sum, x) in sums.iter_mut().zip(x[k]) {
-                    *sum = _mm256_fmadd_ps(_mm256_set1_ps(x), weights, *sum);
-                }
-            };
             // SAFETY: each row of the group has a weight for every input of this chunk.
-            let words = unsafe { load_transposed(cursor.add((group * GROUP).wrapping_mul(inputs)), inputs) };
-            for (index, word) in words.into_iter().enumerate() {
-                if size_of::<E>() == size_of::<f32>() {
-                    add(index, _mm256_castsi256_ps(word));
-                } else {
-                    // A word holds two bf16. Each becomes an f32 once it is alone in the word's upper half.
-                    add(2 * index, _mm256_castsi256_ps(_mm256_slli_epi32::<16>(word)));
-                    add(2 * index + 1, _mm256_castsi256_ps(_mm256_and_si256(word, _mm256_set1_epi32(-1 << 16))));
+            let words = unsafe { load_transposed(|n| cursor.wrapping_add((group * GROUP + n).wrapping_mul(inputs))) };
+            for (k, x) in x.iter().enumerate() {
+                let weights = element::<E>(&words, k);
+                for (sum, x) in sums.iter_mut().zip(x) {
+                    *sum = _mm256_fmadd_ps(_mm256_set1_ps(*x), weights, *sum);
                 }
             }
         }
 
         cursor = cursor.wrapping_add(per_load);
-        prefetch = prefetch.wrapping_add(GROUP * LOAD / 2);
+        prefetch = prefetch.wrapping_add(GROUP * LOAD_BYTES / 2);
     }
     sums
-}
-
-/// Four 32-bit words of each of eight rows, with the rows in the lanes.
-///
-/// # Safety
-/// `first` points at eight rows of [`LOAD`] bytes, `pitch` elements apart.
-#[inline]
-#[target_feature(enable = "avx2,fma")]
-unsafe fn load_transposed<E>(first: *const E, pitch: usize) -> [__m256i; 4] {
-    let row = |n: usize| first.wrapping_add(n.wrapping_mul(pitch)).cast();
-    // SAFETY: the caller's promise.
-    let pair = |n: usize| unsafe { _mm256_loadu2_m128i(row(n + 4), row(n)) };
-    let low = [_mm256_unpacklo_epi32(pair(0), pair(1)), _mm256_unpacklo_epi32(pair(2), pair(3))];
-    let high = [_mm256_unpackhi_epi32(pair(0), pair(1)), _mm256_unpackhi_epi32(pair(2), pair(3))];
-    [
-        _mm256_unpacklo_epi64(low[0], low[1]),
-        _mm256_unpackhi_epi64(low[0], low[1]),
-        _mm256_unpacklo_epi64(high[0], high[1]),
-        _mm256_unpackhi_epi64(high[0], high[1]),
-    ]
 }

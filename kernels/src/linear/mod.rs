@@ -11,6 +11,10 @@ mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx2_few;
 #[cfg(target_arch = "x86_64")]
+mod avx2_pairs;
+#[cfg(target_arch = "x86_64")]
+mod avx2_words;
+#[cfg(target_arch = "x86_64")]
 mod avx512;
 pub(crate) mod tile;
 
@@ -69,7 +73,7 @@ impl<'a> Product<'a> {
         match w.elements {
             Elements::F32(w) => self.multiply(&extent.panels, w, out),
             Elements::Bf16(w) => self.multiply(&extent.panels, w, out),
-            Elements::Nf4(w) => self.multiply(&extent.panels, &w.to_f32(), out),
+            Elements::Nf4(w) => w.with_f32(|w| self.multiply(&extent.panels, w, out)),
         }
     }
 

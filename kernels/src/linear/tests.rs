@@ -38,8 +38,18 @@ fn assert_close(ours: &[f32], theirs: &Tensor) {
     }
 }
 
-const SHAPES: [(i64, i64, i64); 8] =
-    [(2, 70, 17), (29, 34, 53), (1, 7, 5), (3, 64, 48), (8, 33, 13), (16, 96, 31), (37, 65, 100), (100, 48, 24)];
+const SHAPES: [(i64, i64, i64); 10] = [
+    (2, 70, 17),
+    (29, 34, 53),
+    (1, 7, 5),
+    (3, 64, 48),
+    (5, 40, 32),
+    (8, 72, 64),
+    (8, 33, 13),
+    (16, 96, 31),
+    (37, 65, 100),
+    (100, 48, 24),
+];
 
 #[test]
 fn linear_ops_match_libtorch() {
@@ -112,4 +122,26 @@ fn f32_microkernels_are_bit_identical() {
     project(&x, &linear(&w), &mut fastest);
     tile::compute(x.panel(0), &flat(&w), 0, Half::No, &mut tiled);
     assert_eq!(fastest.panel(0), tiled);
+}
+
+/// Where the CPU has AVX-512, no other test reaches these kernels.
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn few_rows_kernels_are_bit_identical_to_whole_panels() {
+    fn check<E: WeightElement>(x: &Panels, w: &[E]) {
+        let Some(few_rows) = avx2_few::FewRows::new(x) else {
+            return assert!(!crate::simd::avx2());
+        };
+        let [mut actual, mut expected] = EMPTY;
+        few_rows.multiply(w, &mut actual);
+        tile::compute(x.panel(0), w, 0, Half::No, &mut expected);
+        assert_eq!(actual, expected, "{} rows", x.rows());
+    }
+
+    let w = flat(&random([FEATURES as i64, 72]));
+    for rows in 1..=8 {
+        let x = panels(&random([rows, 72]));
+        check(&x, &w);
+        check(&x, &Vec::from_iter(w.iter().copied().map(half::bf16::from_f32)));
+    }
 }
