@@ -1,4 +1,4 @@
-//! The CPU's paged KV cache, laid out so that attention is two calls of the linear layers' microkernel.
+//! The CPU's paged KV cache, laid out so that both products of attention use one microkernel.
 
 use super::PageTable;
 use crate::panel::{LANES, Lanes};
@@ -92,6 +92,7 @@ impl KvCache {
     }
 
     /// The page that holds a position of a slot.
+    #[inline]
     pub(super) fn page(&self, slot: usize, position: usize) -> &[Lanes] {
         &self.pages[self.table.page(slot, position)]
     }

@@ -10,13 +10,14 @@ pub mod gpu;
 mod kv_cache;
 mod page_table;
 pub mod plain;
+mod weighted_sums;
 
-use crate::linear::tile::{self, FULL, Half};
-use crate::math::exp;
+use crate::math::{exp, largest};
 use crate::panel::{LANES, Lanes, Panels};
 use crate::parallel::{SharedSlice, for_each};
 use crate::rotary::Rotary;
-use crate::simd::{dispatch, madd};
+use crate::simd::dispatch;
+use weighted_sums::{CachePanels, PANELS, add_weighted};
 
 pub use kv_cache::{AttentionShape, KvCache, PAGE};
 pub use page_table::PageTable;
@@ -91,6 +92,31 @@ impl VisibleSpan {
         let context = token.context.and_then(|c| VisibleSpan::of(c, outside));
         let own = VisibleSpan::of(token.own, outside.saturating_sub(before));
         context.into_iter().chain(own)
+    }
+
+    /// The keys from this span's position `first` on, for the head at `head_offset` in a page. Past the span's end, the last
+    /// panel repeats.
+    fn key_panels<'c>(&self, cache: &'c KvCache, head_offset: usize, first: usize) -> CachePanels<'c> {
+        let dim = cache.shape.dim;
+        std::array::from_fn(|panel| {
+            let position = self.start + (first + panel * LANES).min(self.len - 1);
+            &cache.page(self.slot, position)[head_offset + position % PAGE / LANES * dim..][..dim]
+        })
+    }
+
+    /// The values from this span's position `first` to the end of its page. Past the head's size, the last panel repeats.
+    fn value_panels<'c>(
+        &self,
+        cache: &'c KvCache,
+        head_offset: usize,
+        first: usize,
+        first_panel: usize,
+    ) -> CachePanels<'c> {
+        let position = self.start + first;
+        let count = (PAGE - position % PAGE).min(self.len - first);
+        let values = &cache.page(self.slot, position)[head_offset + position % PAGE..];
+        let last_panel = cache.shape.value_panels() - 1;
+        std::array::from_fn(|panel| &values[(first_panel + panel).min(last_panel) * PAGE..][..count])
     }
 }
 
@@ -177,42 +203,39 @@ pub fn attend(
         SharedSlice::new(lse.floats_mut())
     });
 
-    // One work item per panel and KV head: rows of a group read the same prompt, and items write different cache lines.
-    for_each(tokens.len().div_ceil(LANES) * kv_heads, |item| {
-        let p = item / kv_heads;
-        let head = item % kv_heads;
+    // One work item per KV head and token, so that threads can balance a few rows of uneven lengths. Neighbouring items, which
+    // usually run on one thread, read the same prompt and write the same cache lines.
+    for_each(kv_heads * tokens.len(), |item| {
+        let head = item / tokens.len();
+        let r = item % tokens.len();
         let mut workspace = Workspace::new(group_size, dim);
-        let rows = tokens.iter().enumerate().skip(p * LANES).take(LANES);
-        for (r, token) in rows {
-            let first = r * width + head * group_size * dim;
-            let spans = VisibleSpan::of_token(token, rule.window);
-            let q = &queries[first..first + group_size * dim];
-            workspace.attend(cache, layer, head, q, rule, spans);
+        let first = r * width + head * group_size * dim;
+        let spans = VisibleSpan::of_token(&tokens[r], rule.window);
+        let q = &queries[first..first + group_size * dim];
+        workspace.attend(cache, layer, head, q, rule, spans);
 
-            for (i, &value) in workspace.result.iter().enumerate() {
-                let at = Panels::index(width, r, head * group_size * dim + i);
-                // SAFETY: a row's features of a head are this item's alone.
-                unsafe { floats.write(at, value) };
-            }
-            if let Some(lse) = lse {
-                for (h, (max_score, sum)) in (head * group_size..).zip(&workspace.sums_of_exp) {
-                    // SAFETY: as above.
-                    unsafe { lse.write(Panels::index(heads, r, h), max_score + sum.ln()) };
-                }
+        for (i, &value) in workspace.result.iter().enumerate() {
+            let at = Panels::index(width, r, head * group_size * dim + i);
+            // SAFETY: a row's features of a head are this item's alone.
+            unsafe { floats.write(at, value) };
+        }
+        if let Some(lse) = lse {
+            for (h, (max_score, sum)) in (head * group_size..).zip(&workspace.sums_of_exp) {
+                // SAFETY: as above.
+                unsafe { lse.write(Panels::index(heads, r, h), max_score + sum.ln()) };
             }
         }
     });
 }
 
-/// One thread's scratch buffers.
+/// One work item's scratch buffers.
 struct Workspace {
     group_size: usize,
     dim: usize,
     /// Scores of the spans, concatenated, each `[group_size, len]`.
     scores: Vec<f32>,
-    tiles: Vec<Lanes>,
-    /// Weighted values of a span, `[group_size, dim / 16]`.
-    sums: Vec<Lanes>,
+    /// The microkernel's sums for each query head.
+    sums: Vec<[Lanes; PANELS]>,
     /// `[group_size, dim]`.
     result: Vec<f32>,
     /// Per query head: the largest scaled score m, and Σ exp(score − m).
@@ -225,8 +248,7 @@ impl Workspace {
             group_size,
             dim,
             scores: Vec::new(),
-            tiles: vec![Lanes::ZERO; group_size],
-            sums: vec![Lanes::ZERO; group_size * dim.div_ceil(LANES)],
+            sums: vec![[Lanes::ZERO; PANELS]; group_size],
             result: vec![0.0; group_size * dim],
             sums_of_exp: vec![(0.0, 0.0); group_size],
         }
@@ -251,15 +273,18 @@ impl Workspace {
         // Scores, q kᵀ.
         let mut offset = 0;
         for span in spans.clone() {
-            let VisibleSpan { start, len, .. } = span;
+            let len = span.len;
             let scores = &mut self.scores[offset..offset + group_size * len];
-            for (b, position) in (start..start + len).step_by(LANES).enumerate() {
-                let first = keys + position % PAGE / LANES * dim;
-                let page = cache.page(span.slot, position);
-                dot_rows(&page[first..first + dim], q, &mut self.tiles);
-                let live = LANES.min(len - b * LANES);
-                for (scores, tile) in scores.chunks_exact_mut(len).zip(&self.tiles) {
-                    scores[b * LANES..b * LANES + live].copy_from_slice(&tile.0[..live]);
+            let mut panels = span.key_panels(cache, keys, 0);
+            for first in (0..len).step_by(PANELS * LANES) {
+                let next = span.key_panels(cache, keys, first + PANELS * LANES);
+                self.sums.fill([Lanes::ZERO; PANELS]);
+                add_weighted(panels, next, q, dim, &mut self.sums);
+                panels = next;
+
+                for (scores, sums) in scores.chunks_exact_mut(len).zip(&mut self.sums) {
+                    let live = (PANELS * LANES).min(len - first);
+                    scores[first..first + live].copy_from_slice(&Lanes::floats_mut(sums)[..live]);
                 }
             }
 
@@ -279,7 +304,7 @@ impl Workspace {
             let mut max_score = f32::NEG_INFINITY;
             let mut denominator = 0.0;
             for_each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
-                max_score = scores.iter().fold(max_score, |max_score, &s| max_score.max(s));
+                max_score = max_score.max(largest(scores));
             });
             for_each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
                 denominator += exponentials(scores, scale, max_score);
@@ -291,25 +316,24 @@ impl Workspace {
         self.result.fill(0.0);
         offset = 0;
         for span in spans {
-            let VisibleSpan { start, len, .. } = span;
+            let len = span.len;
             let weights = &self.scores[offset..offset + group_size * len];
-            let panels = cache.shape.value_panels();
-            self.sums.fill(Lanes::ZERO);
-
-            let mut consumed = 0;
-            while consumed < len {
-                let in_page = (start + consumed) % PAGE;
-                let count = (PAGE - in_page).min(len - consumed);
-                let page = &cache.page(span.slot, start + consumed)[values + in_page..];
-                for (weights, sums) in weights.chunks_exact(len).zip(self.sums.chunks_exact_mut(panels)) {
-                    add_weighted(page, &weights[consumed..consumed + count], sums);
+            for first_panel in (0..cache.shape.value_panels()).step_by(PANELS) {
+                let value_panels = |first: usize| span.value_panels(cache, values, first, first_panel);
+                self.sums.fill([Lanes::ZERO; PANELS]);
+                let mut first = 0;
+                let mut panels = value_panels(0);
+                while first < len {
+                    let end = first + panels[0].len();
+                    let next = value_panels(end.min(len - 1));
+                    add_weighted(panels, next, &weights[first..], len, &mut self.sums);
+                    panels = next;
+                    first = end;
                 }
-                consumed += count;
-            }
 
-            for (result, sums) in self.result.chunks_exact_mut(dim).zip(self.sums.chunks_exact(panels)) {
-                for (result, sum) in result.chunks_mut(LANES).zip(sums) {
-                    result.iter_mut().zip(sum.0).for_each(|(r, s)| *r += s);
+                for (result, sums) in self.result.chunks_exact_mut(dim).zip(&mut self.sums) {
+                    let result = result[first_panel * LANES..].iter_mut();
+                    result.zip(Lanes::floats_mut(sums)).for_each(|(result, sum)| *result += *sum);
                 }
             }
             offset += group_size * len;
@@ -318,13 +342,6 @@ impl Workspace {
         for (result, (_, denominator)) in self.result.chunks_exact_mut(dim).zip(&self.sums_of_exp) {
             result.iter_mut().for_each(|r| *r /= denominator);
         }
-    }
-}
-
-/// `out[n] = Σ_k w[n][k] · x[k]` for all of `out`.
-fn dot_rows(x: &[Lanes], w: &[f32], out: &mut [Lanes]) {
-    for (i, out) in out.chunks_mut(FULL).enumerate() {
-        tile::compute(x, w, i * FULL, Half::No, out);
     }
 }
 
@@ -341,37 +358,6 @@ fn for_each_span(
         visit(&mut scores[offset + h * len..offset + (h + 1) * len]);
         offset += group_size * len;
     }
-}
-
-dispatch! {
-    /// `sums[b] += Σ_k weights[k] · values[b · PAGE + k]`, term by term, so page boundaries change no bit.
-    fn add_weighted(values: &[Lanes], weights: &[f32], sums: &mut [Lanes]) = add_weighted_body
-}
-
-#[inline(always)]
-fn add_weighted_body<const FMA: bool>(values: &[Lanes], weights: &[f32], sums: &mut [Lanes]) {
-    // Four panels are eight independent sums, which hide the latency of a multiplication.
-    let (fours, rest) = sums.as_chunks_mut::<4>();
-    for (i, sums) in fours.iter_mut().enumerate() {
-        add_panels::<FMA, 4>(&values[4 * i * PAGE..], weights, sums);
-    }
-    for (b, sum) in (4 * fours.len()..).zip(rest) {
-        add_panels::<FMA, 1>(&values[b * PAGE..], weights, std::array::from_mut(sum));
-    }
-}
-
-#[inline(always)]
-fn add_panels<const FMA: bool, const N: usize>(values: &[Lanes], weights: &[f32], sums: &mut [Lanes; N]) {
-    let panels: [&[Lanes]; N] = std::array::from_fn(|b| &values[b * PAGE..][..weights.len()]);
-    let mut accumulators = *sums;
-    for (k, &weight) in weights.iter().enumerate() {
-        for (sum, panel) in accumulators.iter_mut().zip(panels) {
-            for (sum, &value) in sum.0.iter_mut().zip(&panel[k].0) {
-                *sum = madd::<FMA>(weight, value, *sum);
-            }
-        }
-    }
-    *sums = accumulators;
 }
 
 dispatch! {

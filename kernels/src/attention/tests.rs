@@ -52,7 +52,14 @@ fn rules(dim: usize) -> [ScoreConfig; 3] {
 
 #[test]
 fn paged_attention_prefill_then_decode_matches_full_attention() {
-    let shapes = [(4, 2, 16, 23, 20), (9, 3, 64, 44, 3), (8, 1, 8, 1, 18), (2, 1, 8, 5, 40), (2, 2, 40, 33, 1)];
+    let shapes = [
+        (4, 2, 16, 23, 20),
+        (9, 3, 64, 44, 3),
+        (8, 1, 8, 1, 18),
+        (2, 1, 8, 5, 40),
+        (2, 2, 40, 33, 1),
+        (3, 1, 88, 70, 67),
+    ];
     let cases = (0..3).flat_map(|rule| shapes.map(|shape| (rule, shape)));
     for (case, (heads, kv_heads, dim, prompt, decode_steps)) in cases {
         let shape = AttentionShape { layers: 2, heads, kv_heads, dim };
