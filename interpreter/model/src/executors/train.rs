@@ -460,8 +460,9 @@ impl TrainExecutor {
             if input_id != INPUT || self.tp.is_alone() {
                 return linear.backward(grads, &input(input_id), &d_y);
             }
-            let d_input = linear.backward_input(&d_y);
-            deferred.push((linear, d_y));
+            let backward = linear.begin_backward(&d_y);
+            let d_input = backward.input_gradient();
+            deferred.push(backward);
             d_input
         };
 
@@ -513,8 +514,8 @@ impl TrainExecutor {
         }
 
         let d_input = self.tp.begin_reduce(value(&d_values, INPUT));
-        for (linear, d_y) in deferred {
-            linear.backward_weights(grads, &normed, &d_y);
+        for backward in deferred {
+            backward.add_weight_gradients(grads, &normed);
         }
         d_input.wait()
     }

@@ -90,39 +90,20 @@ impl<'w> Linear<'w> {
         biased(self.with_term(x, y), self.bias())
     }
 
-    /// The gradient of the input, given that of the output.
-    pub fn backward_input(&self, d_y: &Tensor) -> Tensor {
-        let mut d_x = times(d_y, &self.matrix());
-        if let Some(LoraTerm { a, b }) = self.term() {
-            add_product(&mut d_x, &times(d_y, b), a);
-        }
-        d_x
-    }
-
-    /// Accumulates the gradients of the weight and the bias, or of the LoRA term.
-    pub fn backward_weights(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) {
-        match &grads[self.op.weight] {
-            GradBuffer::Dense(d_weight) => {
-                add_product(&mut d_weight.shallow_clone(), &d_y.tr(), x);
-                if let Some(bias) = self.op.bias {
-                    let mut d_bias = grads[bias].dense();
-                    d_bias += d_y.sum_dim_intlist(0, false, wide(d_y.kind()));
-                }
-            }
-            GradBuffer::Lora(d_term) => {
-                if let Some((LoraTerm { a, b }, d_term)) = self.term().zip(d_term.as_ref()) {
-                    let [mut d_a, mut d_b] = [&d_term.a, &d_term.b].map(Tensor::shallow_clone);
-                    add_product(&mut d_a, &times(d_y, b).tr(), x);
-                    add_product(&mut d_b, &d_y.tr(), &times(x, &a.tr()));
-                }
-            }
+    /// Begins the backward pass for the gradient of the output.
+    pub fn begin_backward(self, d_y: &Tensor) -> LinearBackward<'w> {
+        LinearBackward {
+            linear: self,
+            d_y: d_y.shallow_clone(),
+            d_low_rank: self.term().map(|term| times(d_y, &term.b)),
         }
     }
 
     /// Accumulates the gradients of the parameters and returns that of `x`.
     pub fn backward(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) -> Tensor {
-        self.backward_weights(grads, x, d_y);
-        self.backward_input(d_y)
+        let backward = self.begin_backward(d_y);
+        backward.add_weight_gradients(grads, x);
+        backward.input_gradient()
     }
 
     fn with_term(&self, x: &Tensor, mut y: Tensor) -> Tensor {
@@ -130,6 +111,43 @@ impl<'w> Linear<'w> {
             add_product(&mut y, &times(x, &a.tr()), &b.tr());
         }
         y
+    }
+}
+
+/// The backward pass of a [`Linear`]. Its two halves can run in either order.
+pub(crate) struct LinearBackward<'w> {
+    linear: Linear<'w>,
+    d_y: Tensor,
+    /// With LoRA, the gradient of `x Aᵀ`, `[tokens, ranks]`. Both halves need it.
+    d_low_rank: Option<Tensor>,
+}
+
+impl LinearBackward<'_> {
+    pub fn input_gradient(&self) -> Tensor {
+        let mut d_x = times(&self.d_y, &self.linear.matrix());
+        if let Some((term, d_low_rank)) = self.linear.term().zip(self.d_low_rank.as_ref()) {
+            add_product(&mut d_x, d_low_rank, &term.a);
+        }
+        d_x
+    }
+
+    /// Accumulates the gradients of the weight and the bias, or of the LoRA term.
+    pub fn add_weight_gradients(&self, grads: &[GradBuffer], x: &Tensor) {
+        let LinearBackward { linear, d_y, d_low_rank } = self;
+        match (&grads[linear.op.weight], linear.term().zip(d_low_rank.as_ref())) {
+            (GradBuffer::Dense(d_weight), _) => {
+                add_product(&mut d_weight.shallow_clone(), &d_y.tr(), x);
+                if let Some(bias) = linear.op.bias {
+                    let mut d_bias = grads[bias].dense();
+                    d_bias += d_y.sum_dim_intlist(0, false, wide(d_y.kind()));
+                }
+            }
+            (GradBuffer::Lora(Some(d_term)), Some((term, d_low_rank))) => {
+                add_product(&mut d_term.a.shallow_clone(), &d_low_rank.tr(), x);
+                add_product(&mut d_term.b.shallow_clone(), &d_y.tr(), &times(x, &term.a.tr()));
+            }
+            (GradBuffer::Lora(_), _) => {}
+        }
     }
 }
 

@@ -41,8 +41,8 @@ pub(crate) fn backward(
 
 /// Accumulates the gradients of the down projection, and returns that of `up`.
 pub(crate) fn backward_to_up(op: &MlpOp, params: &[Weight], grads: &[GradBuffer], up: &Tensor, d_y: &Tensor) -> Tensor {
-    let down = Linear::new(&op.down, params);
-    let (d_up, activated) = activate_backward(op, up, down.backward_input(d_y));
-    down.backward_weights(grads, &activated, d_y);
+    let down = Linear::new(&op.down, params).begin_backward(d_y);
+    let (d_up, activated) = activate_backward(op, up, down.input_gradient());
+    down.add_weight_gradients(grads, &activated);
     d_up
 }

@@ -349,9 +349,9 @@ fn gated_backward(
     d_y: &Tensor,
 ) -> Tensor {
     let down = Linear::new(&expert.down, params);
-    let d_ungated = down.backward_input(d_y);
+    let d_ungated = down.begin_backward(d_y).input_gradient();
     let (d_up, activated) = mlp::activate_backward(expert, up, &d_ungated * sigmoid);
-    down.backward_weights(grads, &activated, &(d_y * sigmoid));
+    down.begin_backward(&(d_y * sigmoid)).add_weight_gradients(grads, &activated);
     let d_x = Linear::new(&expert.up, params).backward(grads, x, &d_up);
 
     let d_sigmoid = (d_ungated * activated).sum_dim_intlist(1, true, wide(x.kind()));
