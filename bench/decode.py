@@ -63,6 +63,9 @@ def main() -> None:
     )
     parser.add_argument("--dtype", nargs="+", choices=["f32", "bf16"], default=["bf16", "f32"], help="types of weights")
     parser.add_argument("--sequences", nargs="+", type=int, default=[1, 32], metavar="N", help="batch sizes")
+    parser.add_argument(
+        "--context", type=int, default=Decoding.prompt_tokens, metavar="N", help="tokens of each prompt"
+    )
     parser.add_argument("--repeats", type=int, default=3, help="measurements of each figure")
     parser.add_argument("--threads", type=int, default=THREADS, help="threads of each side")
     parser.add_argument(
@@ -82,8 +85,8 @@ def main() -> None:
     parser.add_argument("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
 
     options = parser.parse_args()
-    if min(options.repeats, options.threads, *options.sequences) < 1:
-        parser.error("--sequences, --repeats and --threads must be at least 1")
+    if min(options.context, options.repeats, options.threads, *options.sequences) < 1:
+        parser.error("--sequences, --context, --repeats and --threads must be at least 1")
     programs = [] if options.only == "rlhf" else options.llama
     for program in programs:
         if not shutil.which(program):
@@ -93,8 +96,14 @@ def main() -> None:
     table = [["type", "sequences", "decoder", "tokens per second", "rlhf ÷ it"]]
     for dtype in options.dtype:
         for sequences in options.sequences:
-            job = Decoding(os.environ["RLHF_SMOLLM2"], dtype, sequences, options.threads, options.repeats)
+            job = Decoding(
+                os.environ["RLHF_SMOLLM2"], dtype, sequences, options.threads, options.repeats, options.context
+            )
             name, ours = f"decode {dtype} {sequences}", None
+            if options.context != Decoding.prompt_tokens:
+                # The difference of two long prefills is noisy, so decoding has to take longer too.
+                job = replace(job, steps=max(job.steps, options.context // 4))
+                name += f" after {options.context}"
             if options.only != "llama.cpp":
                 ours = Spread.of(results.get(f"{name} rlhf", asdict(job), partial(rlhf, job))["speeds"])
                 table.append([dtype, sequences, "rlhf", f"{ours:.1f}", ""])
