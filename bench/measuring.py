@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import IO, Any
 
 ROOT = Path(__file__).resolve().parent.parent
 CACHE = ROOT / ".cache" / "bench"
@@ -65,9 +65,11 @@ class Results:
 class Child:
     """A process that prints events like those of `rlhf run --json`."""
 
-    def __init__(self, command: Sequence[object]) -> None:
+    def __init__(self, command: Sequence[object], log: IO[str] | None = None) -> None:
         self.start = time.perf_counter()
-        self.process = subprocess.Popen([str(word) for word in command], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+        self.process = subprocess.Popen(
+            [str(word) for word in command], cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True
+        )
         self.peak_gb = 0.0
 
     def close(self) -> None:
@@ -100,10 +102,14 @@ def scratch() -> Iterator[Path]:
 
 
 def rlhf_run(program: str, params: Json, flags: Json) -> Child:
-    """Starts a program of this folder, with `$RLHF` if that is set."""
+    return Child(rlhf_command(program, params, flags))
+
+
+def rlhf_command(program: str, params: Json, flags: Json) -> list[str]:
+    """The command for a program of this folder, with `$RLHF` if that is set."""
     command = [os.environ.get("RLHF", ROOT / "rlhf"), "run", ROOT / "bench" / program, "--json", "--quiet", "--no-save"]
     command += [f"{name}={value}" for name, value in params.items()]
-    return Child(command + [f"--{name}={value}" for name, value in flags.items()])
+    return [*map(str, command), *(f"--{name}={value}" for name, value in flags.items())]
 
 
 def write_rows(file: Path, rows: Iterable[Json]) -> Path:
