@@ -58,7 +58,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="bench/run",
         description=__doc__,
-        epilog="Other comparisons: bench/run --decode, --race, --long-tail and --mixers. --smoke tries rlhf's side.",
+        epilog="Other comparisons: bench/run --everyday, --decode, --race, --long-tail and --mixers.\n"
+        "--smoke tries rlhf's side.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--job", choices=JOBS, default="grpo", help="the training job to time")

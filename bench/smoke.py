@@ -7,6 +7,8 @@ import compare
 import decode
 import race
 import race_sums
+from everyday import jobs as everyday_jobs
+from everyday import rlhf_side
 from jobs import JOBS, THREADS
 from measuring import scratch
 from tiny_model import write_tiny_model
@@ -19,6 +21,10 @@ def main() -> None:
         for job, dtype in [*((job, "f32") for job in JOBS), ("grpo", "bf16")]:
             seconds = compare.rlhf(compare.Training(job, model, 2, "cpu"), dtype)["steps"][0]
             print(f"bench smoke: a {job} step in {dtype} took {seconds:.2f} s")
+
+        for row in everyday_jobs.JOBS.values():
+            seconds = rlhf_side.measure(row, Path(model), steps=1)["steps"][0]["seconds"]
+            print(f"bench smoke: a step of the everyday job {row.name} took {seconds:.2f} s")
 
         speed = decode.rlhf(decode.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]
         print(f"bench smoke: decoding gave {speed:.0f} tokens per second")

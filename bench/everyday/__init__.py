@@ -1,0 +1,1 @@
+"""The table of everyday jobs that `bench/run --everyday` prints."""

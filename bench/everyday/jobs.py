@@ -1,0 +1,65 @@
+"""The everyday jobs and their sizes."""
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from jobs import JOBS as SHORT_JOBS
+
+LORA_RANK = 16
+LORA_TARGETS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
+LEARNING_RATE = 1e-6
+BETA = {"grpo": 0.04, "ppo": 0.2, "dpo": 0.1}
+
+
+@dataclass(frozen=True)
+class Job:
+    name: str
+    title: str
+    algorithm: Literal["grpo", "ppo", "sft", "dpo"]
+    # Rows per step.
+    batch: int
+    # Responses per row.
+    group: int
+    # Tokens of the longest sampled response, or of the longest conversation.
+    limit: int
+    lengths: Literal["equal", "uneven"] = "equal"
+    weights: Literal["all", "lora", "4bit"] = "all"
+    # A Hugging Face id, if the model is not SmolLM2-135M.
+    model: str | None = None
+
+    @property
+    def is_sampled(self) -> bool:
+        return self.algorithm in ("grpo", "ppo")
+
+    @property
+    def responses(self) -> int:
+        return self.batch * self.group
+
+    @property
+    def temperature(self) -> float:
+        """Uneven responses are sampled almost uniformly, so that the seed decides their lengths, and not the weights."""
+        return 100.0 if self.lengths == "uneven" else 1.0
+
+
+def with_adapters(job: Job) -> list[Job]:
+    return [
+        job,
+        replace(job, name=f"{job.name}-lora", title=f"{job.title}, LoRA", weights="lora"),
+        replace(job, name=f"{job.name}-4bit", title=f"{job.title}, QLoRA", weights="4bit"),
+    ]
+
+
+SHORT = SHORT_JOBS["grpo"]
+OLMO = "allenai/OLMo-2-0425-1B-Instruct"
+JOBS = {
+    job.name: job
+    for job in [
+        Job("short", "GRPO, 4 × 8 × 32 tokens", "grpo", SHORT.prompts, SHORT.responses, SHORT.tokens),
+        *with_adapters(Job("long", "GRPO, 8 × 256", "grpo", batch=1, group=8, limit=256)),
+        *with_adapters(Job("uneven", "GRPO, 4 × up to 1,024", "grpo", batch=1, group=4, limit=1024, lengths="uneven")),
+        Job("ppo", "PPO, 8 × 1 × 128", "ppo", batch=8, group=1, limit=128),
+        Job("sft", "SFT, 4 × up to 2,048", "sft", batch=4, group=1, limit=2048, lengths="uneven"),
+        Job("dpo", "DPO, 2 pairs up to 2,048", "dpo", batch=2, group=2, limit=2048, lengths="uneven"),
+        Job("1b", "GRPO on OLMo 2 1B, 4 × 64, LoRA", "grpo", batch=1, group=4, limit=64, weights="lora", model=OLMO),
+    ]
+}
