@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rlhf_graph::{AxisId, Edge, Elem, ExprRef, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId};
+use rlhf_graph::{
+    AxisId, Edge, Elem, ExprRef, ForwardOutput, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId,
+};
 
 /// The dependencies of a graph's nodes, by node.
 #[derive(Debug)]
@@ -97,9 +99,9 @@ fn metrics(graph: &Graph, scope: Scope) -> &[Metric] {
 /// The value that `samples.jsonl` shows as the reward of a rollout's responses. It is the first of these that has one
 /// number per response:
 ///
-/// * the value that the metric `reward` or `held_reward` averages;
+/// * the value that the metric `reward` or `held_reward` averages, or else the metric `score`;
 /// * the result of an external reward, or the reward of the rollout's environment;
-/// * any other binding.
+/// * a reward model's score, or any other binding.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let sampler = graph.dag.order().find(|id| graph.dag.node(*id).kind.rollout() == Some(rollout))?;
     let scope = graph.dag.node(sampler).scope;
@@ -124,8 +126,8 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
             && is_candidate(*value)
     };
 
-    let logged = || {
-        let metric = metrics(graph, scope).iter().find(|m| m.name == "reward" || m.name == "held_reward")?;
+    let logged = |names: &[&str]| {
+        let metric = metrics(graph, scope).iter().find(|metric| names.contains(&metric.name.as_str()))?;
         let mean = graph.expr(metric.expr);
         match (&mean.op, graph.expr(*mean.args.first()?).op.clone()) {
             (Op::Reduce { .. }, Op::Value(value)) => Some(value).filter(is_reward),
@@ -144,11 +146,15 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let bound = || {
         kinds().find_map(|kind| match kind {
             NodeKind::Map { value, .. } => Some(*value).filter(is_reward),
+            NodeKind::Forward(forward) => {
+                let (_, score) = forward.outputs.iter().find(|(output, _)| *output == ForwardOutput::Score)?;
+                Some(*score).filter(is_reward)
+            }
             _ => None,
         })
     };
 
-    logged().or_else(external).or_else(bound)
+    logged(&["reward", "held_reward"]).or_else(|| logged(&["score"])).or_else(external).or_else(bound)
 }
 
 /// The rollout of a node, and those that are made from its results.

@@ -152,6 +152,31 @@ fn saved_policy_can_start_another_run() {
 }
 
 #[test]
+fn samples_show_the_score_of_a_reward_model() {
+    let program = r#"
+data sums = jsonl("sums.jsonl") { question: text }
+model policy = causal("./model")
+model judge = scalar("./judge", per: response)
+
+step over sums[B: 2], iterations: 1 {
+  roll    = generate(policy, chat(question))[G: 4, T: ..8]
+  raw     = score(judge, roll)
+  shifted = raw + 10
+  log raw: mean(raw), METRIC: mean(shifted)
+}
+"#;
+    for (metric, expected) in [("shifted", "raw"), ("score", "score")] {
+        let scene = Scene::with(&[("judged.rlhf", &program.replace("METRIC", metric))]);
+        Checkpoint::new(2).with_scalar_head().write(&scene.path("judge"));
+        scene.train(&["judged.rlhf", "--out", "run"]);
+
+        let samples = scene.lines("run/samples.jsonl");
+        let sum: f64 = samples.iter().map(|sample| sample["reward"].as_f64().expect("a sample has a reward")).sum();
+        assert!((sum / 8.0 - series(&scene, "run", expected)[0]).abs() < 1e-5, "{samples:?}");
+    }
+}
+
+#[test]
 fn seed_determines_samples_metrics_and_weights() {
     let scene = grpo();
     for (run, seed) in [("a", "5"), ("b", "5"), ("c", "6")] {
