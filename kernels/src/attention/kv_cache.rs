@@ -36,14 +36,14 @@ impl AttentionShape {
         self.heads / self.kv_heads
     }
 
-    pub(super) fn value_panels(&self) -> usize {
+    pub(super) fn value_panel_count(&self) -> usize {
         self.dim.div_ceil(LANES)
     }
 
     /// Offsets of a head's keys and of its values within a page, in [`Lanes`].
     pub(super) fn within_page(&self, layer: usize, head: usize) -> (usize, usize) {
         let keys = PAGE / LANES * self.dim;
-        let first = (layer * self.kv_heads + head) * (keys + PAGE * self.value_panels());
+        let first = (layer * self.kv_heads + head) * (keys + PAGE * self.value_panel_count());
         (first, first + keys)
     }
 }

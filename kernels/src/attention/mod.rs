@@ -104,7 +104,8 @@ impl VisibleSpan {
         })
     }
 
-    /// The values from this span's position `first` to the end of its page. Past the head's size, the last panel repeats.
+    /// The values from this span's position `first` to the end of its page, from element `first_panel · 16` on. Past the
+    /// head's size, the last panel repeats.
     fn value_panels<'c>(
         &self,
         cache: &'c KvCache,
@@ -115,7 +116,7 @@ impl VisibleSpan {
         let position = self.start + first;
         let count = (PAGE - position % PAGE).min(self.len - first);
         let values = &cache.page(self.slot, position)[head_offset + position % PAGE..];
-        let last_panel = cache.shape.value_panels() - 1;
+        let last_panel = cache.shape.value_panel_count() - 1;
         std::array::from_fn(|panel| &values[(first_panel + panel).min(last_panel) * PAGE..][..count])
     }
 }
@@ -318,7 +319,7 @@ impl Workspace {
         for span in spans {
             let len = span.len;
             let weights = &self.scores[offset..offset + group_size * len];
-            for first_panel in (0..cache.shape.value_panels()).step_by(PANELS) {
+            for first_panel in (0..cache.shape.value_panel_count()).step_by(PANELS) {
                 let value_panels = |first: usize| span.value_panels(cache, values, first, first_panel);
                 self.sums.fill([Lanes::ZERO; PANELS]);
                 let mut first = 0;

@@ -6,6 +6,7 @@
 use std::arch::x86_64::*;
 
 use super::avx2_words::{LOAD_BYTES, WORDS, element, load_rows};
+use super::tile::WeightElement;
 use crate::panel::Lanes;
 
 /// Output features per tile. More weight rows would evict each other from the L1 cache where their length is a power of two.
@@ -15,7 +16,7 @@ const FEATURES: [[usize; 4]; 2] = [[0, 1, 4, 5], [2, 3, 6, 7]];
 
 /// `out[n][row] = Σ_k w[n][k] · x[k][row]` for whole tiles of features and `P` pairs of rows. Other lanes become 0.
 #[target_feature(enable = "avx2,fma")]
-pub(super) fn tiles<E, const P: usize>(x: &[[[f32; 2]; P]], w: &[E], out: &mut [Lanes]) {
+pub(super) fn tiles<E: WeightElement, const P: usize>(x: &[[[f32; 2]; P]], w: &[E], out: &mut [Lanes]) {
     for (w, out) in w.chunks_exact(TILE * x.len()).zip(out.as_chunks_mut::<TILE>().0) {
         out.fill(Lanes::ZERO);
         for (pair, registers) in tile(x, w).into_iter().enumerate() {
@@ -31,7 +32,7 @@ pub(super) fn tiles<E, const P: usize>(x: &[[[f32; 2]; P]], w: &[E], out: &mut [
 /// The sums of one tile, by pair of rows.
 #[inline]
 #[target_feature(enable = "avx2,fma")]
-fn tile<E, const P: usize>(x: &[[[f32; 2]; P]], w: &[E]) -> [[__m256; 2]; P] {
+fn tile<E: WeightElement, const P: usize>(x: &[[[f32; 2]; P]], w: &[E]) -> [[__m256; 2]; P] {
     let inputs = x.len();
     assert_eq!(w.len(), TILE * inputs);
     let per_load = LOAD_BYTES / size_of::<E>();

@@ -4,6 +4,8 @@
 
 use std::arch::x86_64::*;
 
+use super::tile::WeightElement;
+
 /// Words per register, and so the rows of a load.
 pub(super) const WORDS: usize = 8;
 /// Bytes that a load takes from each row.
@@ -40,10 +42,10 @@ pub(super) unsafe fn load_transposed<E>(row: impl Fn(usize) -> *const E) -> [__m
     ]
 }
 
-/// Element `k` of the rows in f32, given their words. `E` is f32 or bf16.
+/// Element `k` of the rows in f32, given their words.
 #[inline]
 #[target_feature(enable = "avx2,fma")]
-pub(super) fn element<E>(words: &[__m256; 4], k: usize) -> __m256 {
+pub(super) fn element<E: WeightElement>(words: &[__m256; 4], k: usize) -> __m256 {
     if size_of::<E>() == size_of::<f32>() {
         return words[k];
     }

@@ -7,7 +7,7 @@
 mod avx2;
 mod plain;
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
@@ -197,14 +197,15 @@ impl Nf4Rows<'_> {
     /// Calls `read` with the weights in f32, in a buffer that the thread reuses.
     pub(crate) fn with_f32(self, read: impl FnOnce(&[f32])) {
         thread_local! {
-            static BUFFER: RefCell<Vec<Lanes>> = const { RefCell::new(Vec::new()) };
+            static BUFFER: Cell<Vec<Lanes>> = const { Cell::new(Vec::new()) };
         }
-        BUFFER.with_borrow_mut(|buffer| {
-            buffer.resize(buffer.len().max(self.len().div_ceil(LANES)), Lanes::ZERO);
-            let weights = &mut Lanes::floats_mut(buffer)[..self.len()];
-            self.expand(weights);
-            read(weights);
-        });
+
+        let mut buffer = BUFFER.take();
+        buffer.resize(buffer.len().max(self.len().div_ceil(LANES)), Lanes::ZERO);
+        let weights = &mut Lanes::floats_mut(&mut buffer)[..self.len()];
+        self.expand(weights);
+        read(weights);
+        BUFFER.set(buffer);
     }
 
     fn expand(&self, out: &mut [f32]) {
