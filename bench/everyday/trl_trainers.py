@@ -130,6 +130,11 @@ def grpo(run: Run, report: Report) -> Any:
         quantization_config=nf4 if job.weights == "4bit" else None,
     )
     expect("TRL's 4-bit base", getattr(trainer.model, "is_loaded_in_4bit", False), job.weights == "4bit")
+
+    # With AVX-512 BF16, a sampler's `eval()` would switch bitsandbytes to its bf16 inference kernel, also for training.
+    for module in trainer.model.modules():
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
     return trainer
 
 
