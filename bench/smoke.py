@@ -22,9 +22,9 @@ def main() -> None:
             seconds = compare.rlhf(compare.Training(job, model, 2, "cpu"), dtype)["steps"][0]
             print(f"bench smoke: a {job} step in {dtype} took {seconds:.2f} s")
 
-        for row in everyday_jobs.JOBS.values():
-            seconds = rlhf_side.measure(row, Path(model), steps=1)["steps"][0]["seconds"]
-            print(f"bench smoke: a step of the everyday job {row.name} took {seconds:.2f} s")
+        for everyday_job in everyday_jobs.JOBS.values():
+            seconds = rlhf_side.measure(everyday_job, Path(model), steps=1)["steps"][0]["seconds"]
+            print(f"bench smoke: a step of the everyday job {everyday_job.name} took {seconds:.2f} s")
 
         speed = decode.rlhf(decode.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]
         print(f"bench smoke: decoding gave {speed:.0f} tokens per second")

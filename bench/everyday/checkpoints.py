@@ -33,7 +33,8 @@ def link_with_end_tokens(model: Path, into: Path, mean_length: int) -> Path:
 
     config = config_of(model)
     vocabulary = config["vocab_size"]
-    ends = [config["eos_token_id"], *range(vocabulary - vocabulary // mean_length, vocabulary)]
+    eos = config["eos_token_id"]
+    ends = [*(eos if isinstance(eos, list) else [eos]), *range(vocabulary - vocabulary // mean_length, vocabulary)]
     (into / "generation_config.json").write_text(json.dumps({"eos_token_id": ends}))
     return into
 

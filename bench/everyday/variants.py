@@ -33,7 +33,7 @@ def batchings_of(job: Job) -> list[Batching]:
         return [Batching(1)]
 
     sizes = [job.responses // parts for parts in (8, 4, 2, 1)]
-    return [Batching(size) for size in sizes if 0 < size * job.limit < MICRO_BATCH_TOKENS]
+    return [Batching(size) for size in sizes if 0 < size * job.limit <= MICRO_BATCH_TOKENS]
 
 
 def untried(job: Job) -> list[str]:
@@ -44,5 +44,5 @@ def untried(job: Job) -> list[str]:
         return ["padding-free (disabled in the DPO trainer)", "larger micro-batches (too much memory)"]
     if job.algorithm == "sft":
         return ["larger padded micro-batches (they mostly add padding)"]
-    too_large = ["one micro-batch (too much memory)"] if job.responses * job.limit >= MICRO_BATCH_TOKENS else []
+    too_large = ["one micro-batch (too much memory)"] if job.responses * job.limit > MICRO_BATCH_TOKENS else []
     return ["packing (the GRPO trainer has none)", *too_large]
