@@ -8,11 +8,11 @@ shares=(
     "slow-3 granite agent-soak"
     "vllm sglang gguf"
     "served budgets soak launchers"
-    "agents trl site"
+    "agents trl site journeys"
     "dry"
     "fresh-seeds pythons"
     "templates bench one-rank audit targets workflows"
-    "wheel journeys"
+    "wheel"
 )
 
 # nextest's filter for the tests that only `--long` runs.
