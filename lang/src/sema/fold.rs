@@ -48,37 +48,17 @@ fn finite(v: f64) -> Option<Op> {
 }
 
 fn unary(op: Unary, x: f64) -> Option<f64> {
-    Some(match op {
-        Unary::Neg => -x,
-        Unary::Exp => x.exp(),
-        Unary::Log => x.ln(),
-        Unary::Abs => x.abs(),
-        Unary::Sqrt => x.sqrt(),
-        Unary::Floor => x.floor(),
-        Unary::Ceil => x.ceil(),
-        Unary::Relu => x.max(0.0),
-        _ => return None,
-    })
+    use Unary::*;
+    matches!(op, Neg | Exp | Log | Abs | Sqrt | Floor | Ceil | Relu).then(|| op.apply(x))
 }
 
 fn binary(op: Binary, x: f64, y: f64) -> Option<Op> {
+    use Binary::*;
+    let result = op.apply(x, y);
     match op {
-        Binary::Add => finite(x + y),
-        Binary::Sub => finite(x - y),
-        Binary::Mul => finite(x * y),
-        Binary::Div => finite(x / y),
-        // The result has the sign of the divisor.
-        Binary::Rem => finite(x - y * (x / y).floor()),
-        Binary::Pow => finite(x.powf(y)),
-        Binary::Min => finite(x.min(y)),
-        Binary::Max => finite(x.max(y)),
-        Binary::Eq => Some(Op::Bool(x == y)),
-        Binary::Ne => Some(Op::Bool(x != y)),
-        Binary::Lt => Some(Op::Bool(x < y)),
-        Binary::Le => Some(Op::Bool(x <= y)),
-        Binary::Gt => Some(Op::Bool(x > y)),
-        Binary::Ge => Some(Op::Bool(x >= y)),
-        Binary::And | Binary::Or => None,
+        Add | Sub | Mul | Div | Rem | Pow | Min | Max => finite(result),
+        Eq | Ne | Lt | Le | Gt | Ge => Some(Op::Bool(result != 0.0)),
+        And | Or => None,
     }
 }
 
@@ -97,5 +77,18 @@ fn logic(op: Binary, x: bool, y: bool) -> Option<Op> {
         Binary::Eq => Some(Op::Bool(x == y)),
         Binary::Ne => Some(Op::Bool(x != y)),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folded_remainder_equals_pythons() {
+        for (x, y, remainder) in [(1.0, 0.1, 0.09999999999999995), (-7.0, 3.0, 2.0), (7.0, -3.0, -2.0)] {
+            let folded = fold(&Op::Binary(Binary::Rem), &[Const::Float(x), Const::Float(y)]);
+            assert_eq!(folded, Some(Op::Number(remainder)));
+        }
     }
 }
