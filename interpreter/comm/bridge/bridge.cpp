@@ -6,6 +6,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <memory>
+#include <stdexcept>
 #include <string>
 #include <vector>
 
@@ -202,20 +203,6 @@ void rlhf_comm_group_close(Group* group) {
   delete group;
 }
 
-bool rlhf_comm_broadcast(
-    Group* group,
-    const at::Tensor* tensor,
-    int32_t from,
-    Message** out,
-    char* why) {
-  return guarded(why, [&] {
-    std::vector<at::Tensor> tensors{*tensor};
-    c10d::BroadcastOptions options;
-    options.rootRank = from;
-    *out = new Message{group->inner, group->inner->broadcast(tensors, options)};
-  });
-}
-
 bool rlhf_comm_send(
     Group* group,
     const at::Tensor* tensor,
@@ -243,7 +230,15 @@ bool rlhf_comm_receive(
 }
 
 bool rlhf_comm_message_wait(Message* message, int64_t timeout, char* why) {
-  return guarded(why, [&] { message->work->wait(milliseconds(timeout)); });
+  return guarded(why, [&] {
+    if (!message->work->wait(milliseconds(timeout))) {
+      throw std::runtime_error("the group was aborted");
+    }
+  });
+}
+
+bool rlhf_comm_message_abort(Message* message, char* why) {
+  return guarded(why, [&] { message->work->abort(); });
 }
 
 void rlhf_comm_message_close(Message* message) {

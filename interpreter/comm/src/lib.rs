@@ -310,6 +310,8 @@ pub trait Control: std::fmt::Debug + Send + Sync {
     fn has_lost_a_rank(&self) -> bool;
 
     /// Makes current and future operations of these groups fail, here and on their other members.
+    ///
+    /// A member that is in the middle of a transfer with this rank waits until it aborts too.
     fn abort(&self, up_to: Traffic);
 }
 

@@ -110,23 +110,22 @@ impl Control for GlooControl {
     fn abort(&self, up_to: Traffic) {
         let aborted: Vec<_> = lock(&self.groups).extract_if(.., |group| group.traffic <= up_to).collect();
         for group in aborted {
+            let Some(process_group) = group.process_group.upgrade() else { continue };
             for interface in 0..self.interfaces {
-                group.close(UNUSED_TAGS + interface);
+                group.close(&process_group, UNUSED_TAGS + interface);
             }
+            // Closing a connection fails only the messages whose transfer has not begun.
+            lock(&process_group).abort_waits();
         }
     }
 }
 
 impl Abortable {
     /// Closes the group's connections by letting a receive time out, since gloo has no call to abort a group.
-    fn close(&self, tag: i32) {
-        let Some(process_group) = self.process_group.upgrade() else {
-            return;
-        };
-
+    fn close(&self, process_group: &Mutex<ProcessGroup>, tag: i32) {
         let never_sent = Tensor::from(0i64);
         for other in &self.others {
-            let message = lock(&process_group).receive(&never_sent, *other, tag);
+            let message = lock(process_group).receive(&never_sent, *other, tag);
             let outcome = message.and_then(|message| message.wait(Duration::from_millis(1)));
             // One timeout is enough. A connection that is closed already fails without one, so try the next member.
             if outcome.is_err_and(|error| error.timed_out) {

@@ -1,6 +1,6 @@
 //! Collectives of a gloo process group, and the placeholder group of a non-member.
 //!
-//! gloo's own collectives take several rounds, or copy, or send more than they need. All but broadcast are built here from
+//! gloo's own collectives take several rounds, or copy, or send more than they need, and cannot be aborted. All are built from
 //! point-to-point messages: every member sends each other one exactly what it needs. Reductions run in member order, so all
 //! members compute the same bits, whatever an element's offset.
 
@@ -22,7 +22,8 @@ use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
 /// Tags separate callers' messages from those of collectives.
 const MESSAGE_TAG: i32 = 0;
 const READY_TAG: i32 = 1;
-const FIRST_PART_TAG: i32 = 2;
+const BROADCAST_TAG: i32 = 2;
+const FIRST_PART_TAG: i32 = 3;
 /// No message has this tag or a larger one.
 pub(super) const UNUSED_TAGS: i32 = FIRST_PART_TAG + (1 << 30);
 
@@ -65,17 +66,13 @@ pub(super) struct Waits {
 }
 
 impl Waits {
-    fn wait(&self, message: &Message) -> Result<()> {
+    /// Waits for a message to or from a global rank, and names that rank on failure.
+    fn wait_for(&self, message: &Message, rank: usize) -> Result<()> {
         let _wait = Wait::begin();
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let waited = message.wait(self.limit);
         self.waiting.fetch_sub(1, Ordering::Relaxed);
-        waited
-    }
-
-    /// Waits for a message to or from a global rank, and names that rank on failure.
-    fn wait_for(&self, message: &Message, rank: usize) -> Result<()> {
-        self.wait(message).map_err(|error| error.waiting_for(rank))
+        waited.map_err(|error| error.waiting_for(rank))
     }
 }
 
@@ -131,7 +128,7 @@ impl GlooGroup {
     ///
     /// In step `s` every rank sends to the member `s` positions after it, so that all links carry the same load.
     fn exchange(&self, outgoing: impl Fn(usize) -> Tensor, incoming: impl Fn(usize) -> Tensor) -> Result<Exchange> {
-        let group = self.process_group();
+        let mut group = self.process_group();
         let size = self.members.len();
         let mut messages = vec![];
 
@@ -268,10 +265,22 @@ impl Group for GlooGroup {
             return Ok(());
         }
 
-        let message = self.process_group().broadcast(tensor, from)?;
-        // A broadcast applies the group's timeout itself.
-        let waits = Waits { limit: MAX_TIMEOUT, ..self.waits.clone() };
-        waits.wait(&message)
+        // A binomial tree: in each round, the first `holders` members, counted from the source, send to as many others.
+        let size = self.members.len();
+        let position = (self.group_rank + size - from) % size;
+        let _wait = Wait::begin();
+        let mut sends = vec![];
+        for holders in (0..).map(|round| 1 << round).take_while(|holders| *holders < size) {
+            if (holders..2 * holders).contains(&position) {
+                let parent = (self.group_rank + size - holders) % size;
+                let message = self.process_group().receive(tensor, parent, BROADCAST_TAG)?;
+                self.waits.wait_for(&message, self.members[parent])?;
+            } else if position < holders && position + holders < size {
+                let child = (self.group_rank + holders) % size;
+                sends.push((self.members[child], self.process_group().send(tensor, child, BROADCAST_TAG)?));
+            }
+        }
+        Exchange { messages: sends, waits: self.waits.clone() }.finish()
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {

@@ -7,6 +7,7 @@ use std::ffi::{CStr, CString, c_char};
 use std::net::TcpListener;
 use std::os::fd::{IntoRawFd, RawFd};
 use std::ptr::null_mut;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tch::Tensor;
@@ -84,13 +85,6 @@ unsafe extern "C" {
         error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_group_close(group: *mut CGroup);
-    fn rlhf_comm_broadcast(
-        group: *mut CGroup,
-        tensor: *const C_tensor,
-        from: i32,
-        out: *mut *mut CMessage,
-        error: *mut c_char,
-    ) -> bool;
     fn rlhf_comm_send(
         group: *mut CGroup,
         tensor: *const C_tensor,
@@ -108,6 +102,7 @@ unsafe extern "C" {
         error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_message_wait(message: *mut CMessage, timeout: i64, error: *mut c_char) -> bool;
+    fn rlhf_comm_message_abort(message: *mut CMessage, error: *mut c_char) -> bool;
     fn rlhf_comm_message_close(message: *mut CMessage);
 }
 
@@ -267,7 +262,11 @@ impl Drop for Transport {
 
 /// A connected process group. Tensors are dense, contiguous and not empty.
 #[derive(Debug)]
-pub(super) struct ProcessGroup(*mut CGroup);
+pub(super) struct ProcessGroup {
+    native: *mut CGroup,
+    /// The sends and receives that it has started.
+    started: Vec<Weak<Work>>,
+}
 
 // SAFETY: the group has no thread-local state. It is not `Sync`: calls come one after another.
 unsafe impl Send for ProcessGroup {}
@@ -291,57 +290,74 @@ impl ProcessGroup {
             let size = size as i32;
             rlhf_comm_group_open(store.0, device.0, prefix, group_rank, size, timeout, &mut out, error)
         })?;
-        Ok(ProcessGroup(out))
-    }
-
-    /// Starts a broadcast, which fails by itself at the group's timeout.
-    pub(super) fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<Message> {
-        let mut out = null_mut();
-        // SAFETY: the group is open; the asynchronous work holds its own reference to the tensor.
-        call(|error| unsafe { rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, error) })?;
-        Ok(Message(out))
+        Ok(ProcessGroup { native: out, started: vec![] })
     }
 
     /// Starts a send. Messages of one tag arrive in order.
-    pub(super) fn send(&self, tensor: &Tensor, to: usize, tag: i32) -> Result<Message> {
+    pub(super) fn send(&mut self, tensor: &Tensor, to: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
-        // SAFETY: as above.
-        call(|error| unsafe { rlhf_comm_send(self.0, tensor.as_ptr(), to as i32, tag, &mut out, error) })?;
-        Ok(Message(out))
+        // SAFETY: the group is open; the asynchronous work holds its own reference to the tensor.
+        call(|error| unsafe { rlhf_comm_send(self.native, tensor.as_ptr(), to as i32, tag, &mut out, error) })?;
+        Ok(self.track(Work(out)))
     }
 
     /// Starts a receive: the tensor may be written until the message has been waited for.
-    pub(super) fn receive(&self, tensor: &Tensor, from: usize, tag: i32) -> Result<Message> {
+    pub(super) fn receive(&mut self, tensor: &Tensor, from: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as for `send`.
-        call(|error| unsafe { rlhf_comm_receive(self.0, tensor.as_ptr(), from as i32, tag, &mut out, error) })?;
-        Ok(Message(out))
+        call(|error| unsafe { rlhf_comm_receive(self.native, tensor.as_ptr(), from as i32, tag, &mut out, error) })?;
+        Ok(self.track(Work(out)))
+    }
+
+    /// Makes the wait for each started message fail, whether or not it has begun.
+    pub(super) fn abort_waits(&mut self) {
+        for work in self.started.drain(..).filter_map(|work| work.upgrade()) {
+            // SAFETY: the work is open until it is dropped.
+            let _ = call(|error| unsafe { rlhf_comm_message_abort(work.0, error) });
+        }
+    }
+
+    fn track(&mut self, work: Work) -> Message {
+        if self.started.len() == self.started.capacity() {
+            self.started.retain(|work| work.strong_count() > 0);
+        }
+
+        let work = Arc::new(work);
+        self.started.push(Arc::downgrade(&work));
+        Message(work)
     }
 }
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         // SAFETY: opened by the bridge and closed once.
-        unsafe { rlhf_comm_group_close(self.0) }
+        unsafe { rlhf_comm_group_close(self.native) }
     }
 }
 
 /// A message in flight, holding its tensor and its group. It is lost if it is dropped before it completes.
 #[derive(Debug)]
-pub(super) struct Message(*mut CMessage);
-
-// SAFETY: waiting locks the message; it has no thread-local state.
-unsafe impl Send for Message {}
+pub(super) struct Message(Arc<Work>);
 
 impl Message {
     /// Waits for the send or receive to complete. A timeout breaks the whole group.
     pub(super) fn wait(&self, timeout: Duration) -> Result<()> {
-        // SAFETY: the message is open until it is dropped.
-        call(|error| unsafe { rlhf_comm_message_wait(self.0, milliseconds(timeout), error) })
+        let Work(work) = *self.0;
+        // SAFETY: the work is open until it is dropped.
+        call(|error| unsafe { rlhf_comm_message_wait(work, milliseconds(timeout), error) })
     }
 }
 
-impl Drop for Message {
+/// libtorch's handle of a send or a receive.
+#[derive(Debug)]
+struct Work(*mut CMessage);
+
+// SAFETY: waiting and aborting lock the work; it has no thread-local state.
+unsafe impl Send for Work {}
+// SAFETY: as above.
+unsafe impl Sync for Work {}
+
+impl Drop for Work {
     fn drop(&mut self) {
         // SAFETY: made by the bridge and closed once.
         unsafe { rlhf_comm_message_close(self.0) }

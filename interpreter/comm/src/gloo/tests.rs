@@ -1,7 +1,7 @@
 //! Tests specific to gloo; `tests/it/groups.rs` has those for every backend. Ranks are threads of this process.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use rlhf_test_support::time_limit::growing;
@@ -185,6 +185,43 @@ fn abort_of_collectives_reaches_all_members_and_spares_message_groups() -> Resul
         sent.wait()
     })?;
     Ok(())
+}
+
+#[test]
+fn abort_ends_the_waits_for_a_partly_transferred_tensor() -> Result<()> {
+    const BYTES: i64 = 1 << 28;
+    let sent = Mutex::new(Tensor::ones([BYTES], (Kind::Uint8, Device::Cpu)));
+
+    // The transfer may end before the abort, which shows nothing.
+    for _attempt in 0..20 {
+        let received = Mutex::new(lock(&sent).zeros_like());
+        let errors = run(2, TIMEOUT, |world| {
+            let group = world.group(&[0, 1])?;
+            let control = world.control();
+            let tensor = lock([&sent, &received][world.rank()]).shallow_clone();
+            let has_ended = AtomicBool::new(false);
+
+            thread::scope(|scope| {
+                scope.spawn(|| {
+                    while lock(&received).int64_value(&[0]) == 0 && !has_ended.load(Ordering::SeqCst) {
+                        thread::yield_now();
+                    }
+                    control.abort(Traffic::Collectives);
+                });
+                let error = group.broadcast(&tensor, 0).err();
+                has_ended.store(true, Ordering::SeqCst);
+                Ok(error)
+            })
+        })?;
+
+        if lock(&received).int64_value(&[BYTES / 2]) == 0 {
+            for error in errors {
+                assert_eq!(error.map(|error| error.timed_out), Some(false));
+            }
+            return Ok(());
+        }
+    }
+    panic!("no abort came during the transfer");
 }
 
 #[test]
