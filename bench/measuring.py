@@ -40,6 +40,10 @@ class Spread:
         return f"{self.middle:{spec}} ({self.low:{spec}} to {self.high:{spec}})"
 
 
+class RunFailed(SystemExit):
+    """A run that ended early, or did other work than its job's. Unless it is caught, the script exits with its message."""
+
+
 class Results:
     """A folder with one JSON file for each finished measurement."""
 
@@ -91,7 +95,7 @@ class Child:
         _, status, usage = os.wait4(self.process.pid, 0)
         self.process.returncode = os.waitstatus_to_exitcode(status)
         if status != 0:
-            sys.exit(f"the run ended with status {self.process.returncode}")
+            raise RunFailed(f"the run ended with status {self.process.returncode}")
         self.peak_gb = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e9
 
 
@@ -120,7 +124,7 @@ def write_rows(file: Path, rows: Iterable[Json]) -> Path:
 def expect(what: str, found: object, expected: object) -> None:
     """Stops the comparison if a side did other work than the job's."""
     if found != expected:
-        sys.exit(f"{what}: {found} instead of {expected}, so the figures would not be comparable")
+        raise RunFailed(f"{what}: {found} instead of {expected}, so the figures would not be comparable")
 
 
 def print_table(rows: Sequence[Sequence[object]]) -> None:

@@ -12,13 +12,12 @@ from functools import partial
 from pathlib import Path
 
 from jobs import THREADS
-from measuring import RESULTS_HELP, Results
+from measuring import RESULTS_HELP, Results, RunFailed
 
 from . import rlhf_side
 from .checkpoints import model_of
 from .jobs import JOBS, Job
 from .limits import cpu_name, measure_limits
-from .processes import RunFailed
 from .table import Comparison, show
 from .trl_side import Peer
 
@@ -56,8 +55,7 @@ def compare(job: Job, model: Path, options: argparse.Namespace, results: Results
         comparison.ours = results.get(f"everyday {job.name} rlhf", settings, measure)
         if not options.only:
             comparison.theirs = Peer(job, model, comparison.ours["steps"], results).at_its_best(options.trial_share)
-    # `expect` exits. Here that costs one job its figures, and the others are still measured.
-    except (RunFailed, SystemExit) as failure:
+    except RunFailed as failure:
         comparison.failure = f"{'TRL' if comparison.ours else 'rlhf'} failed: {failure}"
     return comparison
 

@@ -6,11 +6,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from measuring import Child, Json, say
-
-
-class RunFailed(Exception):
-    """A run that ended early. The message is its last error."""
+from measuring import Child, Json, RunFailed, say
 
 
 def run_side(command: Sequence[object], log: Path) -> tuple[list[Json], float]:
@@ -27,7 +23,7 @@ def run_side(command: Sequence[object], log: Path) -> tuple[list[Json], float]:
                 elapsed = event["at"] - events[-1]["at"] if events else event["total_seconds"]
                 events.append(event | {"elapsed": elapsed})
                 peaks = max(peaks, peaks_of_tree(child.process.pid), key=sum)
-        except SystemExit as ending:
+        except RunFailed as ending:
             output = log.read_text(errors="replace")
             say(output[-4000:])
             errors = re.findall(r"\b\w*(?:Error|Exception): .*", output)

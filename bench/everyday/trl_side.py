@@ -6,18 +6,24 @@ import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from measuring import ROOT, Json, Results, expect, scratch
+from measuring import ROOT, Json, Results, RunFailed, expect, scratch
 
 from .checkpoints import write_reward_model
 from .jobs import Job
 from .limits import Sizes
-from .processes import RunFailed, run_side
+from .processes import run_side
 from .rows import prompt_tokens, rows_of
 from .variants import Batching, Sampler, batchings_of, samplers_of
 
 PPO_PYTHON = ROOT / ".cache/trl-ppo/bin/python"
 VLLM = ROOT / ".cache/engines/vllm"
 VARIABLES = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1"}
+# Those of rlhf's ranks, which save TRL as many page faults.
+MALLOC_VARIABLES = {
+    "MALLOC_MMAP_THRESHOLD_": "4000000000",
+    "MALLOC_TRIM_THRESHOLD_": "8000000000",
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 # As in tests/engines.
 VLLM_VARIABLES = {
     "TORCHDYNAMO_DISABLE": "1",
@@ -69,7 +75,7 @@ class Peer:
             batching = batchings.pop(0) if batchings else default_batching
             try:
                 step = self.run(f"trial {sampler} {batching}", sampler, batching, [self.shortened(share)])["steps"][0]
-            except (RunFailed, SystemExit) as failure:
+            except RunFailed as failure:
                 failures.append(f"{self.describe(sampler, batching)} failed: {failure}")
                 if sampler != default_sampler and batching not in training:
                     batchings.insert(0, batching)
@@ -104,7 +110,7 @@ class Peer:
 
     def measure(self, settings: Json) -> Json:
         python = PPO_PYTHON if self.job.algorithm == "ppo" else sys.executable
-        variables = dict(VARIABLES)
+        variables = VARIABLES | MALLOC_VARIABLES
         paths = [ROOT / "bench"]
         # TRL imports vLLM wherever it finds it, which would add to the memory of the other samplers.
         if settings["sampler"] == "vLLM":
