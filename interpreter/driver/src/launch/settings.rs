@@ -4,15 +4,19 @@ use std::ffi::OsString;
 
 use rlhf_base::disk;
 use rlhf_plan::job::RankArgs;
+use rlhf_workers::process::environment::HUGE_PAGES;
 
 /// Defaults as name, value, and aliases: other variables that suppress the default if the user has set them.
-const SETTINGS: [(&str, &str, &[&str]); 7] = [
+const SETTINGS: [(&str, &str, &[&str]); 8] = [
     // On a shared core, spinning OpenMP threads starve the thread that they wait for.
     ("OMP_WAIT_POLICY", "PASSIVE", &[]),
     // Freed memory stays with the process, since the next pass allocates as much again. Returned to the system, every page would
     // be faulted in and zeroed anew.
     ("MALLOC_MMAP_THRESHOLD_", "4000000000", &["GLIBC_TUNABLES"]),
     ("MALLOC_TRIM_THRESHOLD_", "8000000000", &["GLIBC_TUNABLES"]),
+    // Transparent huge pages for the heap save most page faults of the first pass, and TLB misses in the KV cache. Many systems
+    // provide them only on request.
+    ("GLIBC_TUNABLES", HUGE_PAGES, &[]),
     // Offloading between calls would otherwise fragment GPU memory: small tensors settle in the gaps, and the offloaded ones no
     // longer fit on reload.
     ("PYTORCH_ALLOC_CONF", "expandable_segments:True", &["PYTORCH_CUDA_ALLOC_CONF"]),

@@ -12,6 +12,9 @@ pub const LIBRARY_PATH: &str = if cfg!(target_os = "macos") { "DYLD_LIBRARY_PATH
 /// A rank's copy of [`LIBRARY_PATH`] from before libtorch was added.
 pub const USERS_LIBRARY_PATH: &str = "RLHF_USERS_LIBRARY_PATH";
 
+/// The default of a rank's `GLIBC_TUNABLES`, which asks for transparent huge pages.
+pub const HUGE_PAGES: &str = "glibc.malloc.hugetlb=1";
+
 /// Lists the hidden variables for the worker, so that it can tell when the user's code needs one.
 const HIDDEN: &str = "RLHF_HIDDEN";
 
@@ -24,6 +27,11 @@ pub(crate) fn prepare(command: &mut Command, named: &[String]) {
     command.env(HIDDEN, hidden.join(OsStr::new(" ")));
     // The iteration order of a set of strings must be reproducible.
     command.env("PYTHONHASHSEED", env::var_os("PYTHONHASHSEED").unwrap_or("0".into()));
+
+    // Hundreds of small workers would each round their heap up to huge pages.
+    if env::var("GLIBC_TUNABLES").as_deref() == Ok(HUGE_PAGES) {
+        command.env_remove("GLIBC_TUNABLES");
+    }
     restore_libraries(command);
     super::gpu::select(command);
 }
