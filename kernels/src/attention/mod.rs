@@ -265,15 +265,27 @@ impl Workspace {
         rule: &ScoreConfig,
         spans: impl Iterator<Item = VisibleSpan> + Clone,
     ) {
-        let group_size = self.group_size;
-        let dim = self.dim;
         let (keys, values) = cache.shape.within_page(layer, head);
+        self.score(cache, keys, q, rule, spans.clone());
+        self.exponentiate(rule, spans.clone());
+        self.average_values(cache, values, spans);
+    }
+
+    /// Computes q kᵀ for the keys at offset `keys` of each page, soft-capped and masked.
+    fn score(
+        &mut self,
+        cache: &KvCache,
+        keys: usize,
+        q: &[f32],
+        rule: &ScoreConfig,
+        spans: impl Iterator<Item = VisibleSpan> + Clone,
+    ) {
+        let Workspace { group_size, dim, .. } = *self;
         let total: usize = spans.clone().map(|s| s.len).sum();
         self.scores.resize(group_size * total, 0.0);
 
-        // Scores, q kᵀ.
         let mut offset = 0;
-        for span in spans.clone() {
+        for span in spans {
             let len = span.len;
             let scores = &mut self.scores[offset..offset + group_size * len];
             let mut panels = span.key_panels(cache, keys, 0);
@@ -298,8 +310,12 @@ impl Workspace {
             }
             offset += group_size * len;
         }
+    }
 
-        // Unnormalised softmax over all spans. Soft-capped scores are already scaled.
+    /// Turns the scores into the unnormalised softmax over all spans.
+    fn exponentiate(&mut self, rule: &ScoreConfig, spans: impl Iterator<Item = VisibleSpan> + Clone) {
+        let group_size = self.group_size;
+        // Soft-capped scores are already scaled.
         let scale = rule.cap.map_or(rule.scale, |_| 1.0);
         for (h, sum_of_exp) in self.sums_of_exp.iter_mut().enumerate() {
             let mut max_score = f32::NEG_INFINITY;
@@ -312,10 +328,14 @@ impl Workspace {
             });
             *sum_of_exp = (max_score * scale, denominator);
         }
+    }
 
-        // The weighted sum of the values, page by page.
+    /// Computes the result from the values at offset `values` of each page.
+    fn average_values(&mut self, cache: &KvCache, values: usize, spans: impl Iterator<Item = VisibleSpan>) {
+        let Workspace { group_size, dim, .. } = *self;
         self.result.fill(0.0);
-        offset = 0;
+
+        let mut offset = 0;
         for span in spans {
             let len = span.len;
             let weights = &self.scores[offset..offset + group_size * len];
