@@ -18,6 +18,11 @@ impl Lanes {
     /// All zero.
     pub const ZERO: Lanes = Lanes([0.0; LANES]);
 
+    pub(crate) fn floats(lanes: &[Lanes]) -> &[f32] {
+        // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
+        unsafe { std::slice::from_raw_parts(lanes.as_ptr().cast(), lanes.len() * LANES) }
+    }
+
     pub(crate) fn floats_mut(lanes: &mut [Lanes]) -> &mut [f32] {
         // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
         unsafe { std::slice::from_raw_parts_mut(lanes.as_mut_ptr().cast(), lanes.len() * LANES) }
@@ -153,10 +158,7 @@ impl Panels {
 
     /// A flat copy in panel layout, to send to other ranks: a message in flight must survive the next write here.
     pub fn to_tensor(&self) -> Tensor {
-        let len = self.data.len() * LANES;
-        // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
-        let floats = unsafe { std::slice::from_raw_parts(self.data.as_ptr().cast::<f32>(), len) };
-        Tensor::from_slice(floats)
+        Tensor::from_slice(Lanes::floats(&self.data))
     }
 
     /// An uninitialised receive buffer for [`Panels::to_tensor`] of `[rows, features]`.

@@ -19,6 +19,10 @@ pub(crate) const HALF: usize = 12;
 pub(crate) trait WeightElement: Copy + Sync {
     /// The value in f32.
     fn value(self) -> f32;
+    /// The elements themselves, if they are f32.
+    fn as_f32(_elements: &[Self]) -> Option<&[f32]> {
+        None
+    }
     /// Broadcasts the element at `w` to every lane.
     ///
     /// # Safety
@@ -31,6 +35,9 @@ impl WeightElement for f32 {
     #[inline(always)]
     fn value(self) -> f32 {
         self
+    }
+    fn as_f32(elements: &[f32]) -> Option<&[f32]> {
+        Some(elements)
     }
     #[cfg(target_arch = "x86_64")]
     #[inline]
@@ -122,7 +129,7 @@ pub(crate) enum Half {
 }
 
 /// Output features `first..first + out.len()` of the rows of panel `x`.
-pub(crate) fn compute<E: WeightElement>(x: &[Lanes], w: &[E], first: usize, half: Half, out: &mut [Lanes]) {
+pub(super) fn compute<E: WeightElement>(x: &[Lanes], w: &[E], first: usize, half: Half, out: &mut [Lanes]) {
     let rows = &w[first * x.len()..(first + out.len()) * x.len()];
     #[cfg(target_arch = "x86_64")]
     if crate::simd::avx2() {

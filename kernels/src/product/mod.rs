@@ -1,9 +1,12 @@
 //! GEMMs for scoring and training: `mm`, `addmm` and `addmm_`.
 //!
 //! x86 CPUs use our own kernels: libtorch partitions work statically, so all threads wait for one that was descheduled.
+//!
+//! Operands have one dtype, except that `b` may be bf16 beside an f32 `a` in [`product`] and [`product_onto`]. It is then widened.
 
 pub(crate) mod blocked;
 pub(crate) mod pack;
+pub(crate) mod small;
 #[cfg(test)]
 mod tests;
 mod tile;
@@ -13,7 +16,6 @@ use tch::{Device, Kind, Tensor};
 
 use crate::linear::tile::WeightElement;
 use crate::slices::{Reals, update};
-use blocked::Threads;
 use pack::Operand;
 
 /// `a · b` in dtype `kind`: that of the operands, or a wider one.
@@ -26,14 +28,14 @@ pub fn product(a: &Tensor, b: &Tensor, kind: Kind) -> Tensor {
     } else if kind != a.kind() && has_f32_output(a.device()) {
         a.mm_dtype_out(&Tensor::empty(shape, (kind, a.device())), b, kind)
     } else {
-        a.mm(b).to_kind(kind)
+        a.mm(&b.to_kind(a.kind())).to_kind(kind)
     }
 }
 
-/// `start + a · b`, all of one dtype: a projection fused with the residual add.
+/// `start + a · b`, in the dtype of `a`: a projection fused with the residual add.
 pub fn product_onto(start: &Tensor, a: &Tensor, b: &Tensor) -> Tensor {
     if !uses_cpu_kernels(a, b) {
-        return start.addmm(a, b);
+        return start.addmm(a, &b.to_kind(a.kind()));
     }
 
     let start = start.contiguous();
@@ -60,17 +62,23 @@ pub fn has_f32_output(device: Device) -> bool {
     crate::cuda::is_ampere_or_later(device)
 }
 
+/// Whether a bf16 `b` beside an f32 `a` is widened as it is read, without a copy.
+pub fn reads_bf16_as_f32(device: Device) -> bool {
+    device == Device::Cpu && tile::beats_library(Kind::Float)
+}
+
 fn uses_cpu_kernels(a: &Tensor, b: &Tensor) -> bool {
     a.device() == Device::Cpu && tile::beats_library(a.kind()) && a.numel() > 0 && b.numel() > 0
 }
 
 fn multiply(a: &Tensor, b: &Tensor, onto: Option<Reals>, out: Reals) {
-    assert_eq!(a.kind(), b.kind());
     let a = &dense(a);
     let b = &dense(&b.tr());
-    match a.kind() {
-        Kind::Float => blocked::multiply(operand::<f32>(a), operand(b), onto, out, Threads::All),
-        _ => blocked::multiply(operand::<bf16>(a), operand(b), onto, out, Threads::All),
+    match (a.kind(), b.kind()) {
+        (Kind::Float, Kind::Float) => blocked::multiply::<f32, f32>(operand(a), operand(b), onto, out),
+        (Kind::Float, Kind::BFloat16) => blocked::multiply::<f32, bf16>(operand(a), operand(b), onto, out),
+        (Kind::BFloat16, Kind::BFloat16) => blocked::multiply::<bf16, bf16>(operand(a), operand(b), onto, out),
+        kinds => panic!("there is no GEMM for operands of {kinds:?}"),
     }
 }
 

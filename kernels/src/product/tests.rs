@@ -1,11 +1,14 @@
 //! GEMMs against libtorch's in f64.
 
+use super::blocked::Threads;
+use super::tile::Microkernel;
 use super::*;
 use crate::slices::{AsF32, written};
 use crate::variant::trials::{assert_near, numbers};
 
 /// Rows, depth and columns on both sides of a tile, a work item and a block.
-const SIZES: [[i64; 3]; 10] = [
+const SIZES: [[i64; 3]; 11] = [
+    [3074, 7, 16],
     [25, 1283, 65],
     [1, 1, 1],
     [6, 5, 16],
@@ -61,25 +64,29 @@ fn multiply_is_bit_identical_across_tile_sizes_and_threads() {
         let right = AsF32::of(&b);
         let operands = (Operand::row_major(&left, k as usize), Operand::column_major(&right, n as usize));
 
-        // SAFETY: plain tiles run anywhere.
+        // SAFETY: portable tiles run anywhere.
         let (small, large) = unsafe {
             (
                 written(&[m, n], Kind::Float, |out| {
-                    blocked::multiply_by::<_, 1, _, _>(
-                        tile::plain::<6, 16>,
-                        operands,
-                        None,
-                        out.into(),
-                        Threads::Caller,
-                    )
+                    blocked::multiply_by::<1, 6, 16>(Microkernel::PORTABLE, operands, None, out.into(), Threads::Caller)
                 }),
                 written(&[m, n], Kind::Float, |out| {
-                    blocked::multiply_by::<_, 1, _, _>(tile::plain::<12, 32>, operands, None, out.into(), Threads::All)
+                    blocked::multiply_by::<1, 12, 32>(Microkernel::PORTABLE, operands, None, out.into(), Threads::All)
                 }),
             )
         };
 
         assert_eq!(small, large);
         assert_near(&small, &a.mm(&b), 2e-6);
+    }
+}
+
+#[test]
+fn product_of_f32_and_bf16_equals_that_with_a_widened_copy() {
+    for [m, k, n] in SIZES {
+        let a = (numbers(1, &[m, k]) / 3.0).to_kind(Kind::Float);
+        for b in layouts(&numbers(2, &[k, n]), Kind::BFloat16) {
+            assert_eq!(product(&a, &b, Kind::Float), product(&a, &b.to_kind(Kind::Float), Kind::Float));
+        }
     }
 }

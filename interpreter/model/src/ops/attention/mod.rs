@@ -12,7 +12,7 @@ use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
 use rlhf_kernels::FastPath;
 use rlhf_kernels::attention::gpu::CacheContents;
 use rlhf_kernels::attention::{AttentionShape, ScoreConfig};
-use rlhf_kernels::tree_attention::{Branch, TreeAttention};
+use rlhf_kernels::tree_attention::{AttentionOutput, Branch, TreeAttention};
 use tch::{Device, Kind, Tensor};
 
 use crate::ops::Mode;
@@ -50,6 +50,8 @@ pub struct SavedAttention {
     unnormed: Option<qk_norm::Unnormed>,
     /// The sigmoids of the output gates, and the gated output.
     gates: Option<[Tensor; 2]>,
+    /// The CPU kernel's output and log-sum-exp.
+    attended: Option<AttentionOutput>,
     /// FlashAttention's output and log-sum-exp.
     flash: Option<rlhf_kernels::flash::Saved>,
     /// The results of the calls of memory-efficient attention.
@@ -106,13 +108,14 @@ impl PackedAttention {
         let unnormed = qk_norm::forward(op, params, rope, &mut qkv, mode);
         let gathered = self.all_gather(&qkv);
 
+        let mut attended = None;
         let mut flash = None;
         let mut probabilities = vec![];
         let mut efficient = vec![];
         let (mut out, lse) = cache_hook(&qkv).unwrap_or_else(|| match &self.backend {
             AttentionBackend::Kernel(kernel) => {
-                let (out, lse) = kernel.forward(&qkv, gathered.as_ref());
-                (out, op.lse.and(Some(lse)))
+                let saved = attended.insert(kernel.forward(&qkv, gathered.as_ref()));
+                (saved.out.shallow_clone(), op.lse.map(|_| saved.lse.shallow_clone()))
             }
             AttentionBackend::Flash(plan) => {
                 let saved = flash.insert(plan.forward(&qkv, gathered.as_ref()));
@@ -133,7 +136,7 @@ impl PackedAttention {
             out = &out * &gates;
             [gates, out.shallow_clone()]
         });
-        let saved = SavedAttention { qkv, gathered, unnormed, gates, flash, efficient, probabilities };
+        let saved = SavedAttention { qkv, gathered, unnormed, gates, attended, flash, efficient, probabilities };
         (out, lse, saved)
     }
 
@@ -159,7 +162,10 @@ impl PackedAttention {
         let gathered = saved_kv.or_else(|| self.all_gather(qkv));
         let gathered = gathered.as_ref();
         let (mut d_qkv, d_gathered) = match &self.backend {
-            AttentionBackend::Kernel(kernel) => kernel.backward(qkv, gathered, &d_out, d_lse),
+            AttentionBackend::Kernel(kernel) => {
+                let attended = saved.attended.as_ref().expect("its forward pass saves it");
+                kernel.backward(qkv, gathered, attended, &d_out, d_lse)
+            }
             AttentionBackend::Flash(flash) => {
                 let saved = saved.flash.as_ref().expect("its forward pass saves it");
                 flash.backward(qkv, gathered, saved, &d_out, d_lse)
