@@ -43,9 +43,9 @@ fn main() -> Result<(), KernelError> {
 
     for kind in [Kind::Float, Kind::BFloat16] {
         let random = |out: i64, inputs: i64| (Tensor::randn([out, inputs], tch::kind::FLOAT_CPU) * 0.02).to_kind(kind);
-        // Queries, keys and values; output; gate; up; down.
-        let shapes = [(QKV, HIDDEN), (HIDDEN, HIDDEN), (INNER, HIDDEN), (INNER, HIDDEN), (HIDDEN, INNER)];
-        let layers: Vec<[Tensor; 5]> = (0..LAYERS).map(|_| shapes.map(|(out, inputs)| random(out, inputs))).collect();
+        // Queries, keys and values; output; gate and up; down.
+        let shapes = [(QKV, HIDDEN), (HIDDEN, HIDDEN), (2 * INNER, HIDDEN), (HIDDEN, INNER)];
+        let layers: Vec<[Tensor; 4]> = (0..LAYERS).map(|_| shapes.map(|(out, inputs)| random(out, inputs))).collect();
         let head = random(VOCABULARY, HIDDEN);
 
         let x = random(rows as i64, HIDDEN);
@@ -60,24 +60,20 @@ fn main() -> Result<(), KernelError> {
         let mut torch = [f64::INFINITY; 5];
         let mut ours = [f64::INFINITY; 5];
         for _ in 0..REPEATS {
-            for [w_qkv, out, gate, up, down] in &layers {
+            for [w_qkv, out, up, down] in &layers {
                 let product = |x: &Tensor, w: &Tensor| drop(x.matmul(&w.tr()));
                 time(&mut torch[0], || product(&x, w_qkv));
                 time(&mut torch[1], || product(&x, out));
-                time(&mut torch[2], || {
-                    product(&x, gate);
-                    product(&x, up);
-                });
+                time(&mut torch[2], || product(&x, up));
                 time(&mut torch[3], || product(&z, down));
 
                 let w_qkv = linear(w_qkv)?;
                 let out = linear(out)?;
                 let down = linear(down)?;
-                let gate = linear(gate)?;
                 let up = linear(up)?;
                 time(&mut ours[0], || project(&x_panels, &w_qkv, &mut qkv));
                 time(&mut ours[1], || accumulate(&x_panels, &out, &mut residual));
-                time(&mut ours[2], || gated(&x_panels, Activation::Silu, &gate, &up, &mut inner));
+                time(&mut ours[2], || gated(&x_panels, Activation::Silu, &up, &mut inner));
                 time(&mut ours[3], || accumulate(&z_panels, &down, &mut residual));
             }
 

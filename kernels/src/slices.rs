@@ -254,7 +254,7 @@ impl<'a> From<&'a mut [f32]> for Reals<'a> {
     }
 }
 
-dispatch! { fn widen(from: &[bf16], to: &mut [f32]) = widen_body }
+dispatch! { pub(crate) fn widen(from: &[bf16], to: &mut [f32]) = widen_body }
 
 #[inline(always)]
 fn widen_body<const FMA: bool>(from: &[bf16], to: &mut [f32]) {

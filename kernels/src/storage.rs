@@ -12,6 +12,8 @@ pub enum Elements<'a> {
     F32(&'a [f32]),
     /// bfloat16.
     Bf16(&'a [bf16]),
+    /// bfloat16 that stands for f32: no kernel rounds the other factor of a product.
+    F32InBf16(&'a [bf16]),
     /// 4-bit NormalFloat.
     Nf4(crate::nf4::Nf4Rows<'a>),
 }
@@ -32,7 +34,7 @@ impl<'a> Elements<'a> {
     pub fn len(&self) -> usize {
         match self {
             Elements::F32(x) => x.len(),
-            Elements::Bf16(x) => x.len(),
+            Elements::Bf16(x) | Elements::F32InBf16(x) => x.len(),
             Elements::Nf4(x) => x.len(),
         }
     }
@@ -47,7 +49,7 @@ impl<'a> Elements<'a> {
         match self {
             Elements::F32(x) => x.to_vec(),
             Elements::Nf4(x) => x.to_f32(),
-            Elements::Bf16(x) => x.iter().map(|x| x.to_f32()).collect(),
+            Elements::Bf16(x) | Elements::F32InBf16(x) => x.iter().map(|x| x.to_f32()).collect(),
         }
     }
 
@@ -90,6 +92,14 @@ impl<'a> Matrix<'a> {
         Ok(Matrix { elements: Elements::of(tensor)?, rows: rows as usize, columns: columns as usize })
     }
 
+    /// The same weights, for products whose inputs must not be rounded to bf16.
+    pub fn with_f32_inputs(self) -> Self {
+        match self.elements {
+            Elements::Bf16(x) => Matrix { elements: Elements::F32InBf16(x), ..self },
+            _ => self,
+        }
+    }
+
     /// `count` rows from row `first` on.
     pub fn part(&self, first: usize, count: usize) -> Matrix<'a> {
         let span = first * self.columns..(first + count) * self.columns;
@@ -97,6 +107,7 @@ impl<'a> Matrix<'a> {
             elements: match self.elements {
                 Elements::F32(x) => Elements::F32(&x[span]),
                 Elements::Bf16(x) => Elements::Bf16(&x[span]),
+                Elements::F32InBf16(x) => Elements::F32InBf16(&x[span]),
                 Elements::Nf4(x) => Elements::Nf4(x.part(first, count)),
             },
             rows: count,

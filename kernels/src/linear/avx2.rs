@@ -72,9 +72,8 @@ pub(crate) unsafe fn dispatch_tile<E: WeightElement>(x: &[Lanes], w: *const E, h
         match (half, out.len()) {
             (Half::Yes, HALF) => tile::<E, HALF, 1>(x, w, out),
             (_, FULL) => tile::<E, FULL, 2>(x, w, out),
-            (_, 5) => tile::<E, 5, 2>(x, w, out),
+            // The remainders of widths that are powers of two.
             (_, 4) => tile::<E, 4, 2>(x, w, out),
-            (_, 3) => tile::<E, 3, 2>(x, w, out),
             (_, 2) => tile::<E, 2, 2>(x, w, out),
             (_, features) => {
                 for n in 0..features {

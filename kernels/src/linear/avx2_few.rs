@@ -7,19 +7,19 @@
 
 use std::arch::x86_64::*;
 
-use super::avx2_pairs;
 use super::avx2_words::{LOAD_BYTES, WORDS, element, load_transposed};
 use super::tile::WeightElement;
+use super::{FEW, avx2_pairs};
 use crate::panel::{LANES, Lanes, Panels};
 
-/// The largest number of rows. More than four go to [`avx2_pairs`].
-const FEW: usize = 8;
 /// Output features per register.
 const GROUP: usize = WORDS;
 /// Output features of the largest tile.
 pub(super) const TILE: usize = 2 * GROUP;
+/// The distance at which addresses share a set of the L1 cache.
+const CACHE_WAY_BYTES: usize = 4096;
 
-/// The last panel of a product's input, if it has at most [`FEW`] rows.
+/// The last panel of a product's input, if it has at most [`FEW`] rows. More than four go to [`avx2_pairs`].
 pub(super) struct FewRows {
     /// Rows: one, or padded to an even number.
     rows: usize,
@@ -53,8 +53,14 @@ impl FewRows {
 
     /// `out[n][row] = Σ_k w[n][k] · x[k][row]` for whole tiles of features. Other lanes become 0.
     pub fn multiply<E: WeightElement>(&self, w: &[E], out: &mut [Lanes]) {
-        // A sum is one chain of FMAs. bf16 has twice as many per byte, and needs two groups to hide their latency.
-        if size_of::<E>() == size_of::<f32>() { self.in_groups::<E, 1>(w, out) } else { self.in_groups::<E, 2>(w, out) }
+        // A sum is one chain of FMAs, so one or two rows need a second group to hide their latency. But sixteen weight rows
+        // that map to the same sets of the L1 cache would evict each other.
+        let row_bytes = self.values.len() / self.rows * size_of::<E>();
+        if self.rows <= 2 && !row_bytes.is_multiple_of(CACHE_WAY_BYTES) {
+            self.in_groups::<E, 2>(w, out)
+        } else {
+            self.in_groups::<E, 1>(w, out)
+        }
     }
 
     fn in_groups<E: WeightElement, const G: usize>(&self, w: &[E], out: &mut [Lanes]) {
@@ -64,7 +70,7 @@ impl FewRows {
             match self.rows {
                 1 => tiles::<E, G, 1>(self.values.as_chunks().0, w, out),
                 2 => tiles::<E, G, 2>(self.values.as_chunks().0, w, out),
-                4 => tiles::<E, G, 4>(self.values.as_chunks().0, w, out),
+                4 => tiles::<E, 1, 4>(self.values.as_chunks().0, w, out),
                 6 => avx2_pairs::tiles::<E, 3>(pairs.as_chunks().0, w, out),
                 _ => avx2_pairs::tiles::<E, 4>(pairs.as_chunks().0, w, out),
             }

@@ -11,7 +11,7 @@ use std::arch::x86_64::*;
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::Block;
+use super::{Block, FEW};
 use crate::avx512::{WORDS, has_bf16, load_transposed, madd, transposed};
 use crate::math::round_to_bf16;
 use crate::panel::{LANES, Lanes, Panels};
@@ -19,8 +19,6 @@ use crate::storage::{Elements, Matrix};
 
 /// Output features per tile of full panels: with two panels, 24 accumulators.
 const TILE: usize = 12;
-/// Rows of a panel up to which output features fill the lanes.
-const FEW: usize = LANES / 2;
 
 /// The inputs of a product as words.
 pub(super) struct Words<'a> {
@@ -40,7 +38,9 @@ impl<'a> Words<'a> {
     pub(super) fn new(x: &'a Panels, w: &Matrix) -> Option<Self> {
         let terms = match w.elements {
             Elements::Bf16(_) => 2,
-            Elements::F32(_) | Elements::Nf4(_) => 1,
+            // These kernels need such weights widened first. A few rows are memory-bound, and AVX2 widens in its registers.
+            Elements::F32InBf16(_) if x.rows() <= FEW => return None,
+            Elements::F32(_) | Elements::F32InBf16(_) | Elements::Nf4(_) => 1,
         };
         // SAFETY: the CPU has the instructions.
         (has_bf16() && w.columns.is_multiple_of(terms)).then(|| unsafe { Words::of(x, terms) })

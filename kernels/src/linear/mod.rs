@@ -18,6 +18,7 @@ mod avx2_words;
 mod avx512;
 pub(crate) mod tile;
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use crate::activation::{self, Activation};
@@ -31,6 +32,9 @@ use tile::{FULL, HALF, Half, WeightElement};
 const PANELS: usize = 4;
 /// Output features per work item: the weights stay cached between panels, and there are enough items to balance threads.
 const FEATURES: usize = 48;
+
+/// Rows of a panel up to which output features fill the lanes instead, where the CPU has such a microkernel.
+const FEW: usize = LANES / 2;
 
 /// Outputs of two consecutive panels.
 type Block = [[Lanes; FEATURES]; 2];
@@ -72,8 +76,18 @@ impl<'a> Product<'a> {
         let w = self.w.part(extent.features.start, extent.features.len());
         match w.elements {
             Elements::F32(w) => self.multiply(&extent.panels, w, out),
-            Elements::Bf16(w) => self.multiply(&extent.panels, w, out),
-            Elements::Nf4(w) => w.with_f32(|w| self.multiply(&extent.panels, w, out)),
+            #[cfg(target_arch = "x86_64")]
+            Elements::Bf16(w) if self.words.is_some() => self.multiply(&extent.panels, w, out),
+            // The microkernel of whole panels is compute-bound, and would widen each weight on its own.
+            Elements::Bf16(w) | Elements::F32InBf16(w) if self.x.rows() > FEW => with_buffer(w.len(), |widened| {
+                crate::slices::widen(w, widened);
+                self.multiply(&extent.panels, widened, out);
+            }),
+            Elements::Bf16(w) | Elements::F32InBf16(w) => self.multiply(&extent.panels, w, out),
+            Elements::Nf4(w) => with_buffer(w.len(), |dequantized| {
+                w.expand(dequantized);
+                self.multiply(&extent.panels, dequantized, out);
+            }),
         }
     }
 
@@ -108,6 +122,18 @@ impl<'a> Product<'a> {
             }
         }
     }
+}
+
+/// Lends `work` an aligned buffer of `len` elements, which the thread reuses.
+fn with_buffer(len: usize, work: impl FnOnce(&mut [f32])) {
+    thread_local! {
+        static BUFFER: Cell<Vec<Lanes>> = const { Cell::new(Vec::new()) };
+    }
+
+    let mut buffer = BUFFER.take();
+    buffer.resize(buffer.len().max(len.div_ceil(LANES)), Lanes::ZERO);
+    work(&mut Lanes::floats_mut(&mut buffer)[..len]);
+    BUFFER.set(buffer);
 }
 
 /// Computes all blocks of `panels` panels and `features` features, and gives `store` each panel, its first feature and outputs.
@@ -173,14 +199,18 @@ impl<'a> Linear<'a> {
         Linear { weight, bias, low_rank: None }
     }
 
+    /// `x Aᵀ`; empty without an adapter.
+    fn lora_hidden(&self, x: &Panels) -> Panels {
+        let Some(LowRank { a, .. }) = self.low_rank else { return Panels::default() };
+        let mut hidden = Panels::new(a.rows);
+        project(x, &Linear::new(a, None), &mut hidden);
+        hidden
+    }
+
     /// A closure that computes a [`Block`] of the layer's outputs for `x`.
-    fn outputs<'x>(&'x self, x: &'x Panels, lora_hidden: &'x mut Panels) -> impl Fn(&Extent, &mut Block) + Sync {
+    fn outputs<'x>(&'x self, x: &'x Panels, lora_hidden: &'x Panels) -> impl Fn(&Extent, &mut Block) + Sync {
         let product = Product::new(x, self.weight);
-        let lora_product = self.low_rank.map(|LowRank { a, b }| {
-            lora_hidden.widen(a.rows);
-            project(x, &Linear::new(a, None), lora_hidden);
-            Product::new(lora_hidden, b)
-        });
+        let lora_product = self.low_rank.map(|LowRank { b, .. }| Product::new(lora_hidden, b));
 
         move |extent, block| {
             product.block(extent, block);
@@ -198,22 +228,15 @@ impl<'a> Linear<'a> {
 
 /// `y = x Wᵀ + b`.
 pub fn project(x: &Panels, layer: &Linear, y: &mut Panels) {
-    project_with(x, layer, y, |_, _| ());
+    write_blocks(x, layer.weight.rows, y, layer.outputs(x, &layer.lora_hidden(x)));
 }
 
-/// [`project`] with an epilogue on each [`Block`].
-fn project_with(x: &Panels, layer: &Linear, y: &mut Panels, epilogue: impl Fn(&Extent, &mut Block) + Sync) {
-    let features = layer.weight.rows;
-    let mut lora_hidden = Panels::default();
+/// Fills `y` with `features` outputs for each row of `x`, one [`Block`] at a time.
+fn write_blocks(x: &Panels, features: usize, y: &mut Panels, compute: impl Fn(&Extent, &mut Block) + Sync) {
     y.resize(x.rows());
     assert_eq!(features, y.features(), "the output has the wrong width");
 
     let y = SharedSlice::new(y.data_mut());
-    let outputs = layer.outputs(x, &mut lora_hidden);
-    let compute = |extent: &Extent, block: &mut Block| {
-        outputs(extent, block);
-        epilogue(extent, block);
-    };
     for_each_block(x.panels(), features, compute, |p, first, out| {
         // SAFETY: only this work item writes these features of this panel.
         unsafe { y.slice(p * features + first, out.len()) }.copy_from_slice(out);
@@ -223,11 +246,11 @@ fn project_with(x: &Panels, layer: &Linear, y: &mut Panels, epilogue: impl Fn(&E
 /// `y += x Wᵀ + b`: a projection fused with the residual add.
 pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
     let features = layer.weight.rows;
-    let mut lora_hidden = Panels::default();
+    let lora_hidden = layer.lora_hidden(x);
     assert_eq!((y.rows(), y.features()), (x.rows(), features), "the output has the wrong shape");
 
     let y = SharedSlice::new(y.data_mut());
-    let outputs = layer.outputs(x, &mut lora_hidden);
+    let outputs = layer.outputs(x, &lora_hidden);
     for_each_block(x.panels(), features, outputs, |p, first, out| {
         // SAFETY: only this work item writes these features of this panel.
         add(unsafe { y.slice(p * features + first, out.len()) }, out);
@@ -236,19 +259,25 @@ pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
 
 /// `y = f(x Wᵀ + b)`: the up projection and activation of an ungated MLP.
 pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
-    project_with(x, layer, y, |extent, block| {
+    let lora_hidden = layer.lora_hidden(x);
+    let outputs = layer.outputs(x, &lora_hidden);
+    write_blocks(x, layer.weight.rows, y, |extent, block| {
+        outputs(extent, block);
         extent.outputs_in(block).for_each(|out| activation::apply(activation, out))
     });
 }
 
-/// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.
-pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: &mut Panels) {
-    assert_eq!(up.weight.rows, y.features(), "the output has the wrong width");
-    let mut lora_hidden = Panels::default();
-    let up = up.outputs(x, &mut lora_hidden);
-    project_with(x, gate, y, |extent, block| {
+/// `y = f(x Gᵀ) · (x Uᵀ)`, which is SwiGLU or GeGLU. `layer` has the gate's features and then those of the up projection.
+pub fn gated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
+    let width = layer.weight.rows / 2;
+    let lora_hidden = layer.lora_hidden(x);
+    let outputs = layer.outputs(x, &lora_hidden);
+    write_blocks(x, width, y, |extent, block| {
+        let features = width + extent.features.start..width + extent.features.end;
         let mut ups = EMPTY;
-        up(extent, &mut ups);
+        outputs(extent, block);
+        outputs(&Extent { panels: extent.panels.clone(), features }, &mut ups);
+
         for (out, ups) in extent.outputs_in(block).zip(&ups) {
             activation::act_and_mul(activation, out, ups);
         }

@@ -83,7 +83,7 @@ fn linear_ops_match_libtorch() {
 
             let mut product = Panels::new(outputs as usize);
             let activation = crate::activation::Activation::Silu;
-            gated(&input, activation, &linear(&a), &linear(&b), &mut product);
+            gated(&input, activation, &linear(&Tensor::cat(&[&a, &b], 0)), &mut product);
             assert_close(&product.to_rows(), &(ya.silu() * &yb));
 
             let mut rowwise = vec![0f32; (rows * outputs) as usize];
@@ -110,6 +110,22 @@ fn logits_are_batch_invariant() {
             let first = 7 * rows % 30;
             assert_eq!(run(first, rows), full_batch[first * 77..(first + rows) * 77]);
         }
+    }
+}
+
+#[test]
+fn project_keeps_its_bits_if_f32_weights_are_stored_in_bf16() {
+    for (rows, inputs, outputs) in SHAPES {
+        let x = panels(&random([rows, inputs]));
+        let stored = random([outputs, inputs]).to_kind(Kind::BFloat16);
+        let output_with = |weight: Matrix| {
+            let mut y = Panels::new(outputs as usize);
+            project(&x, &Linear::new(weight, None), &mut y);
+            y.to_rows()
+        };
+
+        let expected = output_with(linear(&stored.to_kind(Kind::Float)).weight);
+        assert_eq!(output_with(linear(&stored).weight.with_f32_inputs()), expected);
     }
 }
 

@@ -6,6 +6,10 @@
 use std::arch::x86_64::*;
 
 use super::{BLOCK, BYTES, LEVELS};
+use crate::simd::prefetch;
+
+/// Prefetch distance, which crosses the page boundaries at which the hardware prefetcher stops.
+const PREFETCH_BYTES: usize = 2048;
 
 /// Dequantises whole blocks, to the same bits as the portable code.
 #[target_feature(enable = "avx2")]
@@ -14,6 +18,7 @@ pub(super) fn expand_blocks(blocks: &[[u8; BYTES]], out: &mut [[f32; BLOCK]]) {
     let tables = [table(0), table(1), table(2), table(3)];
 
     for (out, [a, b, c, d, codes @ ..]) in out.iter_mut().zip(blocks) {
+        prefetch(codes.as_ptr().wrapping_add(PREFETCH_BYTES), 1);
         let scale = _mm256_set1_ps(f32::from_le_bytes([*a, *b, *c, *d]));
         for (out, codes) in out.as_chunks_mut::<32>().0.iter_mut().zip(codes.as_chunks().0) {
             for (out, levels) in out.as_chunks_mut::<8>().0.iter_mut().zip(look_up(&tables, codes)) {

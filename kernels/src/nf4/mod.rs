@@ -7,13 +7,11 @@
 mod avx2;
 mod plain;
 
-use std::cell::Cell;
 use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
 
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
-use crate::panel::{LANES, Lanes};
 use crate::parallel::for_each_row;
 use crate::slices::{AsF32, Output, map_rows, slice, slice_mut};
 use crate::storage::{Elements, Matrix};
@@ -194,21 +192,8 @@ impl Nf4Rows<'_> {
         weights
     }
 
-    /// Calls `read` with the weights in f32, in a buffer that the thread reuses.
-    pub(crate) fn with_f32(self, read: impl FnOnce(&[f32])) {
-        thread_local! {
-            static BUFFER: Cell<Vec<Lanes>> = const { Cell::new(Vec::new()) };
-        }
-
-        let mut buffer = BUFFER.take();
-        buffer.resize(buffer.len().max(self.len().div_ceil(LANES)), Lanes::ZERO);
-        let weights = &mut Lanes::floats_mut(&mut buffer)[..self.len()];
-        self.expand(weights);
-        read(weights);
-        BUFFER.set(buffer);
-    }
-
-    fn expand(&self, out: &mut [f32]) {
+    /// Dequantises the rows into `out`.
+    pub(crate) fn expand(&self, out: &mut [f32]) {
         if self.columns == self.pitch() * BLOCK {
             return expand_blocks(self.blocks, out.as_chunks_mut().0);
         }

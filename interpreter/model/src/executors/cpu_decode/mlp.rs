@@ -68,15 +68,15 @@ impl CpuMlp {
 
     /// The up projection of one expert with its activation, fused where the kernels have that activation.
     fn activate(&mut self, op: &MlpOp, params: &CpuParams, expert: usize, x: &Panels) {
-        let up = |features| params.features(&op.up, expert, features);
+        let up = params.features(&op.up, expert, 0..op.up.outputs);
         let out = &mut self.activated;
         out.widen(op.width);
         match op.activation {
-            ActivationOp::Fused(Gate::Gated(f)) => gated(x, f, &up(0..op.width), &up(op.width..2 * op.width), out),
-            ActivationOp::Fused(Gate::Plain(f)) => activated(x, f, &up(0..op.width), out),
+            ActivationOp::Fused(Gate::Gated(f)) => gated(x, f, &up, out),
+            ActivationOp::Fused(Gate::Plain(f)) => activated(x, f, &up, out),
             ActivationOp::Function(function) => {
                 let mut projected = Panels::new(op.up.outputs);
-                project(x, &up(0..op.up.outputs), &mut projected);
+                project(x, &up, &mut projected);
                 row_by_row(function, &[&projected], &[], out);
             }
         }
