@@ -69,6 +69,8 @@ FEATURES = {
     "lora": Feature(0.3, ["plain", "plain", "4-bit"]),
     "lora_tables": Feature(0.5, ["tokens", "head"]),
     "from_adapter": Feature(0.5, ["continued", "continued", "merged"]),
+    # One CPU rank keeps such a base in bf16, and several ranks widen it.
+    "bf16_checkpoint": Feature(0.6),
     "bf16": Feature(0.08),
     # The dtype comes from `--dtype` rather than from the declarations.
     "dtype_flag": Feature(0.5),
@@ -244,6 +246,8 @@ def consistent(drawn: Features) -> Features:
         drop("engine")
     else:
         drop("f32_residual")
+    if get("lora") != "plain" or get("cuda"):
+        drop("bf16_checkpoint")
 
     if get("selection") == "rounds":
         features["identity"] = True

@@ -88,6 +88,8 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
     folder.mkdir(parents=True)
     for file in [fixture / "model.safetensors", *fixture.glob("preprocessor_config.json")]:
         shutil.copy(file, folder)
+    if features.get("bf16_checkpoint"):
+        truncate_to_bf16(folder / "model.safetensors")
 
     config = json.loads((fixture / "config.json").read_text())
     for section in (config, config.get("text_config", {})):
@@ -120,6 +122,28 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
         (folder / name).write_text(json.dumps(content))
     if features.get("thoughts"):
         replace_last_tokens(folder, ["<think>", "</think>", "</think> ", " </think>"])
+
+
+def truncate_to_bf16(file: Path) -> None:
+    """Keeps the upper half of each f32 in a safetensors file."""
+    content = file.read_bytes()
+    start = 8 + int.from_bytes(content[:8], "little")
+    header = json.loads(content[8:start])
+
+    tensors = b""
+    for entry in header.values():
+        if "data_offsets" not in entry:
+            continue
+        data = content[start:][slice(*entry["data_offsets"])]
+        if entry["dtype"] == "F32":
+            data = memoryview(data).cast("H")[1::2].tobytes()
+            entry["dtype"] = "BF16"
+        entry["data_offsets"] = [len(tensors), len(tensors) + len(data)]
+        tensors += data
+
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    file.write_bytes(len(text).to_bytes(8, "little") + text + tensors)
 
 
 def add_tool_calls(checkpoint: Path) -> None:

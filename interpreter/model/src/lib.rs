@@ -33,7 +33,7 @@ use fault::{Code, Fault, FaultKind, Result};
 use lora::adapted::LocalAdapters;
 use ops::linear::{Matrix, Weight};
 use parallel::zero::{Storage, ZeroShards};
-use params::nf4::FourBits;
+use params::compact::CompactLayers;
 use params::offload::OffloadBuffer;
 use params::weights::Slot;
 
@@ -181,8 +181,8 @@ pub struct Model {
     gradient: Option<Tensor>,
     reduction: params::gradients::Reduction,
     adapted: Option<Rc<LocalAdapters>>,
-    /// The layers in NF4, which are then not in `flat`.
-    four_bits: Option<Rc<FourBits>>,
+    /// The layers in NF4 or bf16, which are then not in `flat`.
+    compact_layers: Option<Rc<CompactLayers>>,
     /// Whether `flat` is shared with another model.
     is_borrowed: bool,
     offload_buffer: OffloadBuffer,
@@ -232,8 +232,8 @@ impl Model {
 
         let len = match part.base {
             BaseFormat::Full => zero_shards.len(zero_shards.weights()),
-            // NF4 layers have their own storage, so the buffer holds only the parameters before and after them.
-            BaseFormat::Nf4 => zero_shards.ends().iter().map(parallel::zero::length).sum(),
+            // Compact layers have their own storage, so the buffer holds only the parameters before and after them.
+            BaseFormat::Nf4 | BaseFormat::Bf16 => zero_shards.ends().iter().map(parallel::zero::length).sum(),
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
@@ -241,8 +241,7 @@ impl Model {
             Fault { kind: FaultKind::OutOfMemory { detail: message.clone() }, ..Fault::new(message) }
         })?;
         rlhf_kernels::storage::prefer_huge_pages(&flat);
-        let four_bits =
-            (part.base == BaseFormat::Nf4).then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
+        let compact_layers = CompactLayers::blank(&layout, part.base, (dtype.kind(), part.device)).map(Rc::new);
 
         let model = Model {
             decoding: Arc::default(),
@@ -260,7 +259,7 @@ impl Model {
             gradient: None,
             reduction: Default::default(),
             adapted: None,
-            four_bits,
+            compact_layers,
             is_borrowed: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
@@ -268,7 +267,7 @@ impl Model {
         Ok(model.with_views())
     }
 
-    /// This shard, without adapters or NF4, over another flat buffer.
+    /// This shard, without adapters or compact layers, over another flat buffer.
     pub fn over(&self, flat: Tensor, dtype: Dtype) -> Model {
         self.with(self.zero_shards.clone(), flat, dtype).with_views()
     }
@@ -291,7 +290,7 @@ impl Model {
             gradient: None,
             reduction: Default::default(),
             adapted: None,
-            four_bits: None,
+            compact_layers: None,
             is_borrowed: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
@@ -303,9 +302,13 @@ impl Model {
         self
     }
 
+    fn is_nf4(&self) -> bool {
+        self.compact_layers.as_ref().is_some_and(|layers| layers.is_nf4())
+    }
+
     /// The layout of [`Model::flat`].
     fn storage(&self) -> Storage {
-        match self.four_bits {
+        match self.compact_layers {
             // As under ZeRO-3, the parameters outside the layers are adjacent at the start of the buffer.
             Some(_) => Storage::Sharded,
             None => self.zero_shards.weights(),
@@ -329,10 +332,10 @@ impl Model {
         self.weights = weights;
     }
 
-    /// A layer's parameters. `view` maps a slot to its tensor; NF4 layers have their own storage and ignore it.
+    /// A layer's parameters. `view` maps a slot to its tensor; compact layers have their own storage and ignore it.
     fn layer_in(&self, index: usize, view: impl Fn(&Slot) -> Tensor) -> Vec<Weight> {
         let weight = |slot: &Slot| Weight {
-            matrix: match &self.four_bits {
+            matrix: match &self.compact_layers {
                 Some(layers) => layers.at(slot),
                 None => Matrix::Dense(view(slot)),
             },
@@ -341,14 +344,14 @@ impl Model {
         self.layout.weights.layers[index].iter().map(weight).collect()
     }
 
-    /// A frozen reference model with the parameters as they were loaded. If this model has adapters or NF4 layers and
+    /// A frozen reference model with the parameters as they were loaded. If this model has adapters or compact layers and
     /// the same dtype, the reference shares its frozen base. Otherwise the reference is a copy.
     pub fn anchor(&self, dtype: Dtype) -> Model {
         if self.is_plain() || dtype != self.dtype {
             return self.snapshot_in(dtype);
         }
         let base = self.with(self.zero_shards.clone(), self.flat.shallow_clone(), dtype);
-        Model { is_borrowed: true, four_bits: self.four_bits.clone(), ..base }.with_views()
+        Model { is_borrowed: true, compact_layers: self.compact_layers.clone(), ..base }.with_views()
     }
 
     /// This shard with other process groups, which shard it in the same way.
@@ -361,7 +364,7 @@ impl Model {
         Model {
             groups: groups.clone(),
             adapted: self.adapted.clone(),
-            four_bits: self.four_bits.clone(),
+            compact_layers: self.compact_layers.clone(),
             is_borrowed: true,
             ..self.with(self.zero_shards.clone(), self.flat.shallow_clone(), self.dtype)
         }
@@ -379,7 +382,7 @@ impl Model {
     }
 
     /// The flat buffer of parameters, in the order of [`Model::layout`]. Under ZeRO-3 it holds those outside the layers, then
-    /// the local shard of each layer. Adapters and NF4 layers are not in it.
+    /// the local shard of each layer. Adapters and compact layers are not in it.
     pub fn flat(&self) -> &Tensor {
         &self.flat
     }
@@ -429,6 +432,12 @@ impl Model {
     /// Whether replicas divide its experts, so that their passes exchange tokens.
     pub fn exchanges_tokens(&self) -> bool {
         self.shard.expert_replica.count > 1 && self.config.routing.is_some()
+    }
+
+    /// Whether every training pass has collectives among replicas, as under ZeRO-2, ZeRO-3 and expert parallelism.
+    pub fn trains_in_lockstep(&self) -> bool {
+        let layout = &self.groups.layout;
+        (layout.dp > 1 && layout.zero >= 2) || self.exchanges_tokens()
     }
 
     /// The slots of the parameters.

@@ -125,7 +125,7 @@ impl TrainExecutor {
             max_tokens: OnceCell::new(),
             chunking: Chunking {
                 is_on_gpu: device.is_cuda(),
-                has_nf4_experts: model.four_bits.is_some(),
+                has_nf4_experts: model.is_nf4(),
                 chunk_cost: SIZES.exchange_chunk_cost,
             },
             rope: RopeTables::with_images(&model.config, &packed.positions, &packed.images, device),

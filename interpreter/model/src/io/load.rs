@@ -26,7 +26,7 @@ use crate::names::Form;
 use crate::params::map::ParameterMap;
 use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Parameter, StackEntry};
-use crate::params::{init, nf4};
+use crate::params::{compact, init};
 use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, TowerSource, VisionTower, WeightInit};
 pub use leftovers::Leftovers;
 
@@ -170,6 +170,16 @@ impl Checkpoint {
         self.peft.as_ref().is_some_and(|peft| peft.adapter.is_on_nf4())
     }
 
+    /// Whether the layers' matrices are stored in bf16, and no adapter changes them as they load.
+    pub fn is_bf16(&self) -> bool {
+        let is_stored_in_bf16 = |parameter: &Parameter| {
+            let kind = self.location(&parameter.name).and_then(|location| location.tensor.raw.kind().ok());
+            kind == Some(Kind::BFloat16) && !self.is_changed_by_adapter(&parameter.name)
+        };
+        let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
+        layout.parameters.iter().filter(|parameter| self.is_compact(parameter)).all(is_stored_in_bf16)
+    }
+
     /// The fraction of the adapter's update that merging loses to rounding to nearest, in bf16 or NF4, if significant.
     pub fn merge_loss(&self, dtype: Dtype, part: &ModelPart) -> Result<Option<f64>> {
         let base = part.base;
@@ -307,18 +317,13 @@ impl Checkpoint {
         Ok(model)
     }
 
-    /// Fills a buffer of a model that is not in NF4: see [`Model::fill`]. A parameter that the adapter changes is read whole.
+    /// Fills a buffer of a model without compact layers: see [`Model::fill`]. A parameter that the adapter changes is read whole.
     pub(crate) fn fill(&self, model: &Model, buffer: Buffer, destination: &Tensor) -> Result<()> {
-        let is_changed = |name: &str| {
-            let peft = self.peft.as_ref();
-            self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.changes(name)))
-        };
-
         // The rectangles of a parameter are requested consecutively.
         let mut cached_name = String::new();
         let mut cached_whole = None;
         model.fill(buffer, destination, &mut |parameter, wanted| {
-            if !is_changed(&parameter.name) {
+            if !self.is_changed_by_adapter(&parameter.name) {
                 let Some(location) = self.location(&parameter.name) else {
                     return Ok(None);
                 };
@@ -338,6 +343,11 @@ impl Checkpoint {
             }
             Ok(cached_whole.as_ref().map(|whole| wanted.of(whole)))
         })
+    }
+
+    fn is_changed_by_adapter(&self, name: &str) -> bool {
+        let peft = self.peft.as_ref();
+        self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.changes(name)))
     }
 
     fn adapter_to_merge(&self) -> Option<&PeftAdapter> {
@@ -387,12 +397,16 @@ impl Checkpoint {
 
     /// Rounds a whole parameter as a model whose layers are stored as `base` does.
     fn rounded_as(&self, base: BaseFormat, parameter: &Parameter, whole: Tensor, dtype: Dtype) -> Tensor {
-        if self.is_nf4(base, parameter) { nf4::rounded(whole, dtype.kind()) } else { whole }
+        if self.is_nf4(base, parameter) { compact::rounded_to_nf4(whole, dtype.kind()) } else { whole }
     }
 
     fn is_nf4(&self, base: BaseFormat, parameter: &Parameter) -> bool {
+        base == BaseFormat::Nf4 && self.is_compact(parameter)
+    }
+
+    fn is_compact(&self, parameter: &Parameter) -> bool {
         let is_in_layer = parameter.name.starts_with(self.config.family.names.layer);
-        base == BaseFormat::Nf4 && is_in_layer && nf4::is_rounded(parameter)
+        is_in_layer && compact::is_compact(parameter)
     }
 
     /// Reads a rectangle of a parameter, in the decoder's layout.

@@ -202,7 +202,7 @@ impl WeightFiles {
             let (at, values) = model.merged_piece(parameter).expect("a whole model has every parameter");
             let values = model.round_to(at, &values, model.dtype);
             // NF4 matrices are dequantized into one shared workspace, so they are copied.
-            Ok(values.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
+            Ok(values.to_dtype(model.dtype.kind(), false, model.is_nf4()))
         };
         (0..self.files.len()).try_for_each(|file| self.write(file, Some(dir), &whole))?;
         self.write_index(dir)

@@ -350,9 +350,9 @@ impl Model {
         terms.map(|[_, b]| b.shape[1]).max().unwrap_or(0)
     }
 
-    /// Whether [`Model::flat`] holds the effective weights: there are no adapters and no NF4 layers.
+    /// Whether [`Model::flat`] holds the effective weights: there are no adapters and no compact layers.
     pub fn is_plain(&self) -> bool {
-        self.adapted.is_none() && self.four_bits.is_none()
+        self.adapted.is_none() && self.compact_layers.is_none()
     }
 
     /// All-reduces the gradient of this rank's terms into the gradient of the adapters. Collective over the mesh.
@@ -370,7 +370,7 @@ impl Model {
     /// This rank's shard of a parameter without its adapter, in the form of [`Model::merged_piece`].
     pub(crate) fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (range, offset) = self.zero_shards.piece(&parameter.slot)?;
-        let tensor = match &self.four_bits {
+        let tensor = match &self.compact_layers {
             Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => layers.at(&parameter.slot).dense(),
             Some(_) => self.zero_shards.end_slot(&parameter.slot, Storage::Sharded).view(&self.flat),
             None => return Some((offset, self.flat.narrow(0, offset, length(&range)))),
@@ -379,7 +379,7 @@ impl Model {
     }
 
     /// This rank's shard of a parameter with its adapter merged. Returns the offset that it would have in the
-    /// [`Model::flat`] of a model without adapters or NF4, and its values.
+    /// [`Model::flat`] of a model without adapters or compact layers, and its values.
     ///
     /// The values are not yet rounded to the model's dtype, except those of a table, to save memory. With an NF4 base
     /// they are valid only until the next call.
@@ -411,7 +411,7 @@ impl Model {
         self.layout.parameters.iter().filter_map(|parameter| self.merged_piece(parameter))
     }
 
-    /// A new [`Model::flat`] with the adapters merged and NF4 layers dequantized.
+    /// A new [`Model::flat`] with the adapters merged and compact layers expanded.
     pub fn merged(&self, dtype: Dtype, device: Device) -> Tensor {
         let len = self.zero_shards.len(self.zero_shards.weights());
         let flat = Tensor::empty([len], (dtype.kind(), device));

@@ -37,6 +37,9 @@ pub enum BaseFormat {
     Full,
     /// 4-bit NormalFloat, frozen: QLoRA.
     Nf4,
+    /// bfloat16 in an f32 model on a CPU, frozen. Arithmetic stays in f32, so for [a bf16 checkpoint](crate::Checkpoint::is_bf16)
+    /// only memory and time change.
+    Bf16,
 }
 
 /// The adapters of a whole model.

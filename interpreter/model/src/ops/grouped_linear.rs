@@ -1,4 +1,4 @@
-//! The linear layers of an MoE's local experts as grouped GEMMs, dense or NF4, with LoRA terms and their gradients.
+//! The linear layers of an MoE's local experts as grouped GEMMs, dense or compact, with LoRA terms and their gradients.
 //!
 //! A token has one row, called a *copy*, for each of its `k` selected experts, and the rows are sorted by expert.
 //!
@@ -107,16 +107,16 @@ impl<'w> GroupedLinear<'w> {
 impl StackedMatrices for Matrix {
     fn experts(&self, range: Range<i64>, count: i64) -> Tensor {
         let expert_rows = match self {
-            Matrix::Dense(matrix) => matrix.size()[0],
+            Matrix::Dense(matrix) | Matrix::F32InBf16(matrix) => matrix.size()[0],
             Matrix::Nf4(weights, _) => weights.size()[0],
         } / count;
         let rows = self.narrow(range.start * expert_rows, (range.end - range.start) * expert_rows);
-        rows.dense()
+        rows.operand()
     }
 
     fn nf4(&self) -> Option<&Nf4> {
         match self {
-            Matrix::Dense(_) => None,
+            Matrix::Dense(_) | Matrix::F32InBf16(_) => None,
             Matrix::Nf4(weights, _) => Some(weights),
         }
     }

@@ -1,9 +1,9 @@
-//! Linear layers on tensors, dense or NF4, with LoRA terms and their gradients.
+//! Linear layers on tensors, dense or compact, with LoRA terms and their gradients.
 
 use rlhf_checkpoint::layers::LinearOp;
 use rlhf_kernels::nf4::Nf4;
 use rlhf_kernels::product::{add_product, product_onto};
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 use crate::ops::{biased, expect_kernel, times, variant, wide};
 
@@ -21,6 +21,8 @@ pub enum Matrix {
     Dense(Tensor),
     /// In NF4, with the workspace into which a model's matrices are dequantised one at a time.
     Nf4(Nf4, Tensor),
+    /// In bf16, for a model that computes in f32.
+    F32InBf16(Tensor),
 }
 
 /// The LoRA adapters of all modules that a [`Weight`] fuses. Those of stacked experts are stacked too.
@@ -68,7 +70,7 @@ impl<'w> Linear<'w> {
 
     /// `x Wᵀ`, without the bias.
     pub fn product(&self, x: &Tensor) -> Tensor {
-        self.with_term(x, times(x, &self.matrix().tr()))
+        self.with_term(x, times(x, &self.operand().tr()))
     }
 
     /// `x Wᵀ + b`, with the bias only on the rank that owns it.
@@ -86,7 +88,7 @@ impl<'w> Linear<'w> {
 
     /// `residual + x Wᵀ + b`, in one GEMM.
     pub fn forward_onto(&self, residual: &Tensor, x: &Tensor) -> Tensor {
-        let y = product_onto(residual, x, &self.matrix().tr());
+        let y = product_onto(residual, x, &self.operand().tr());
         biased(self.with_term(x, y), self.bias())
     }
 
@@ -104,6 +106,10 @@ impl<'w> Linear<'w> {
         let backward = self.begin_backward(d_y);
         backward.add_weight_gradients(grads, x);
         backward.input_gradient()
+    }
+
+    fn operand(&self) -> Tensor {
+        self.params[self.op.weight].matrix.operand()
     }
 
     fn with_term(&self, x: &Tensor, mut y: Tensor) -> Tensor {
@@ -124,7 +130,7 @@ pub(crate) struct LinearBackward<'w> {
 
 impl LinearBackward<'_> {
     pub fn input_gradient(&self) -> Tensor {
-        let mut d_x = times(&self.d_y, &self.linear.matrix());
+        let mut d_x = times(&self.d_y, &self.linear.operand());
         if let Some((term, d_low_rank)) = self.linear.term().zip(self.d_low_rank.as_ref()) {
             add_product(&mut d_x, d_low_rank, &term.a);
         }
@@ -156,7 +162,7 @@ impl Weight {
     pub(crate) fn tensor(&self) -> &Tensor {
         match &self.matrix {
             Matrix::Dense(tensor) => tensor,
-            Matrix::Nf4(..) => unreachable!("only the weights of linear layers are in NF4"),
+            Matrix::Nf4(..) | Matrix::F32InBf16(_) => unreachable!("only the weights of linear layers are compact"),
         }
     }
 }
@@ -176,6 +182,7 @@ impl Matrix {
     pub fn dense(&self) -> Tensor {
         match self {
             Matrix::Dense(matrix) => matrix.shallow_clone(),
+            Matrix::F32InBf16(matrix) => matrix.to_kind(Kind::Float),
             Matrix::Nf4(weights, workspace) => {
                 let [rows, columns] = weights.size();
                 let mut matrix = workspace.narrow(0, 0, rows * columns).view([rows, columns]);
@@ -185,9 +192,18 @@ impl Matrix {
         }
     }
 
+    /// [`Matrix::dense`] as the right operand of a GEMM, which widens bf16 as it reads it.
+    pub(crate) fn operand(&self) -> Tensor {
+        match self {
+            Matrix::F32InBf16(stored) => stored.shallow_clone(),
+            matrix => matrix.dense(),
+        }
+    }
+
     /// A view of some rows.
     pub(crate) fn narrow(&self, first: i64, count: i64) -> Matrix {
         match self {
+            Matrix::F32InBf16(matrix) => Matrix::F32InBf16(matrix.narrow(0, first, count)),
             Matrix::Dense(matrix) => Matrix::Dense(matrix.narrow(0, first, count)),
             Matrix::Nf4(weights, workspace) => Matrix::Nf4(weights.narrow(first, count), workspace.shallow_clone()),
         }

@@ -80,7 +80,7 @@ impl Model {
                     let values =
                         self.round_to(flat_offset + first, &values.narrow(0, first, area), self.dtype).view(shape);
                     // NF4 matrices are dequantized into one shared workspace, so they are copied.
-                    values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
+                    values.to_dtype(self.dtype.kind(), false, self.is_nf4())
                 }),
             }
         };

@@ -292,7 +292,7 @@ impl Model {
 
     /// Whether the layers' weights are sharded among replicas (ZeRO-3).
     pub fn is_sharded(&self) -> bool {
-        self.zero_shards.weights() == Storage::Sharded && self.four_bits.is_none()
+        self.zero_shards.weights() == Storage::Sharded && self.compact_layers.is_none()
     }
 
     /// A copy with all ZeRO-3 shards all-gathered, for generation, which reads every layer once per token.
@@ -325,7 +325,7 @@ impl Model {
     pub(crate) fn put(&self, parameter: &Parameter, whole: &Tensor) {
         let slot = &parameter.slot;
         let value = || parameter.shard_of(whole);
-        match (&self.four_bits, self.zero_shards.layer_of(slot)) {
+        match (&self.compact_layers, self.zero_shards.layer_of(slot)) {
             (Some(layers), Some(_)) => layers.put(parameter, whole),
             (None, Some(_)) if self.is_sharded() => {
                 if let Some((range, start)) = self.zero_shards.piece(slot) {

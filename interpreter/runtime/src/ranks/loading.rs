@@ -18,7 +18,9 @@ use super::copies::{LocalCopy, WeightCopies};
 use super::messages::Messages;
 use crate::events;
 use crate::fault::{Fault, Result};
-use crate::model::{self, AdamW, Checkpoint, Ema, HeadKind, Model, ModelPart, TowerSource, VisionTower, WeightInit};
+use crate::model::{
+    self, AdamW, BaseFormat, Checkpoint, Ema, HeadKind, Model, ModelPart, TowerSource, VisionTower, WeightInit,
+};
 use crate::setup::{Setup, adapter, continuation, origin, text_folder};
 
 /// A model's own dtype, else its origin's, else the run's.
@@ -38,6 +40,15 @@ pub(super) fn model_rounding(job: &Job, id: ModelId) -> model::Rounding {
         graph::Rounding::Stochastic => model::Rounding::Stochastic { seed: job.seed },
         graph::Rounding::Nearest => model::Rounding::Nearest,
     }
+}
+
+/// Whether a model's base may keep a checkpoint's bf16 although it computes in f32, which halves what decoding reads.
+///
+/// Such a base can be neither resharded nor divided by ZeRO-3, so it is for runs on one rank.
+fn may_keep_bf16(setup: &Setup, id: ModelId) -> bool {
+    let has_unquantized_base = setup.graph.model(id).lora.as_ref().is_some_and(|lora| lora.base == Base::Full);
+    let is_supported = rlhf_kernels::product::reads_bf16_as_f32(setup.device) && setup.world_size == 1;
+    has_unquantized_base && is_supported && model_dtype(setup.job, id) == model::Dtype::F32
 }
 
 /// The vision tower of each model. Models of one checkpoint and dtype share theirs.
@@ -185,7 +196,8 @@ impl WeightCopies<'_> {
         let declared = graph.model(origin(copy.model));
         let is_plain_checkpoint = declared.init == Init::Checkpoint
             && origin(root) == root
-            && declared.lora.as_ref().is_none_or(|lora| lora.base == Base::Full);
+            && declared.lora.as_ref().is_none_or(|lora| lora.base == Base::Full)
+            && !may_keep_bf16(self.setup, root);
         if !is_plain_checkpoint || self.is_restored(copy.model) || dtype != model_dtype(self.setup.job, root) {
             return None;
         }
@@ -324,6 +336,8 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
                 setup.warn_once(remark.at(span));
             }
 
+            let keeps_bf16 = dtype == model::Dtype::F32 && may_keep_bf16(setup, id) && stored.is_bf16();
+            let part = &ModelPart { base: if keeps_bf16 { BaseFormat::Bf16 } else { part.base }, ..part.clone() };
             match head {
                 HeadKind::Language => stored.language(dtype, part),
                 HeadKind::Scalar => stored.scalar(dtype, &init, part),

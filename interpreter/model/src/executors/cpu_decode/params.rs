@@ -37,6 +37,7 @@ impl<'m> CpuParams<'m> {
                 }
                 (Role::Other, _) => return Ok(CpuParam::Vector(vector(weight.tensor(), 0.0)?)),
                 (_, linear::Matrix::Dense(dense)) => matrix(dense)?,
+                (_, linear::Matrix::F32InBf16(stored)) => matrix(stored)?.with_f32_inputs(),
                 (_, linear::Matrix::Nf4(weights, _)) => weights.matrix(),
             };
             let term = match &weight.term {

@@ -224,6 +224,36 @@ fn lora_on_nf4_trains_like_its_dequantized_base() -> Outcome {
 }
 
 #[test]
+fn lora_in_f32_on_a_base_kept_in_bf16_changes_no_bit() -> Outcome {
+    for name in ["llama-tied-gqa", "gpt2", "qwen3-moe", "qwen3-5-moe"] {
+        let dir = tempfile::tempdir()?;
+        std::fs::copy(folder(name).join("config.json"), dir.path().join("config.json"))?;
+        for dtype in [Dtype::F32, Dtype::Bf16] {
+            Model::load(&folder(name), dtype)?.save(dir.path())?;
+            assert_eq!(Checkpoint::open(dir.path(), None)?.is_bf16(), dtype == Dtype::Bf16, "{name}");
+        }
+
+        let Expected { rows, tensors, .. } = expected(name)?;
+        let trained = |base| -> Result<Model, Box<dyn std::error::Error>> {
+            let mut model =
+                with_lora(Model::load_part(dir.path(), Dtype::F32, &ModelPart { base, ..ModelPart::whole() })?)?;
+            let mut adamw = adamw(&model);
+            for _ in 0..2 {
+                LivePass::forward(&model, &rows, 1.0, false).backward(&mut model, &tensors["weight"], None);
+                adamw.step(&mut model, 1e-2, Some(1.0));
+            }
+            Ok(model)
+        };
+
+        let compact = trained(BaseFormat::Bf16)?;
+        let full = trained(BaseFormat::Full)?;
+        assert!(compact.flat().numel() < full.flat().numel(), "{name}");
+        assert!(merged(&compact).equal(&merged(&full)), "{name}");
+    }
+    Ok(())
+}
+
+#[test]
 fn lora_on_bf16_trains_adapters_in_f32() -> Outcome {
     let mut full = language(Dtype::F32)?;
     let mut half = language(Dtype::Bf16)?;
