@@ -325,16 +325,18 @@ impl LivePass {
         if self.trunk.is_empty() {
             return;
         }
-        let mut grads = model.pass_gradients();
-        let model: &Model = model;
 
-        // A zero gradient changes nothing. With several ranks the pass still runs, for its collectives.
+        // A zero gradient, as in a group of equal rewards without a KL penalty, changes nothing.
         let d_outputs = [Some(d_logp), d_entropy, self.d_states.as_ref()];
         let is_zero = || d_outputs.iter().flatten().all(|gradient| gradient.any().int64_value(&[]) == 0);
-        if model.groups.is_alone() && model.config.balance().is_none() && is_zero() {
+        if self.may_skip_backward(model) && is_zero() {
+            // This allocates the gradient, which callers expect after any pass.
+            model.gradients();
             return;
         }
 
+        let mut grads = model.pass_gradients();
+        let model: &Model = model;
         let kind = wide(model.flat.kind());
         let packed = &self.trunk.packed;
         let sum_duplicates = |gradient: &Tensor| {
@@ -358,6 +360,13 @@ impl LivePass {
             direct.index_add(0, &packed.distinct, &through_head)
         });
         self.trunk.backward(model, &mut grads, d_hidden);
+    }
+
+    /// Whether every rank that takes part in this backward pass sees all of its gradient, so that all would skip it together.
+    fn may_skip_backward(&self, model: &Model) -> bool {
+        let layout = &model.groups.layout;
+        let is_gradient_sharded = layout.pp > 1 || layout.cp > 1 || (layout.tp > 1 && self.d_states.is_some());
+        !is_gradient_sharded && !model.trains_in_lockstep() && model.config.balance().is_none()
     }
 }
 

@@ -31,7 +31,7 @@ impl Batching {
                 whole_groups: model.config.balance().is_some(),
                 ..Budget::of_training(layout, tokens.min(SIZES.training_tokens), coupling)
             },
-            in_lockstep: (layout.dp > 1 && layout.zero >= 2) || model.exchanges_tokens(),
+            in_lockstep: model.trains_in_lockstep(),
         }
     }
 

@@ -85,7 +85,7 @@ fn step(model: &mut Model) -> Step {
         let entropy = live.entropy().expect("asked for") * weight;
         first_outputs.get_or_insert((numbers(&logp), numbers(&entropy)));
         let grad = Tensor::linspace(-1.0, 1.0, logp.numel() as i64, (Kind::Double, logp.device()));
-        live.backward(model, &(&grad * weight), Some(&(grad.square() * weight)));
+        model.last_backward(|model| live.backward(model, &(&grad * weight), Some(&(grad.square() * weight))));
         *norm = optimizer.step(model, 1e-3, Some(1.0));
     }
 
@@ -164,6 +164,32 @@ fn slow_sharded_training_matches_the_whole_model_in_every_family() {
     }
 
     assert!(mismatches.is_empty(), "{mismatches:#?}");
+}
+
+/// In [`step`], only the first replica has a gradient.
+#[test]
+fn replica_that_skips_a_backward_pass_still_gets_the_update() {
+    let name = "llama-tied-gqa";
+    let whole = step(&mut Model::load(&folder(name), Dtype::F64).expect("a model"));
+    for layout in ["d2t2", "d2z1", "d2z2", "d2p2"] {
+        for sharded in on_ranks(name, Dtype::F64, layout.parse().expect("a layout"), step) {
+            assert_close(&sharded.norms, &whole.norms, layout);
+            assert_close(&sharded.after, &whole.after, layout);
+        }
+    }
+}
+
+/// A backward pass would wait for the other rank, which has left.
+#[test]
+fn zero_gradient_takes_no_backward_pass_under_tensor_parallelism() {
+    on_ranks("llama-tied-gqa", Dtype::F32, Layout { tp: 2, ..Layout::default() }, |model| {
+        let live = LivePass::forward(model, &rows(), 1.0, false);
+        if model.shard.tp.index == 0 {
+            let zeros = live.logp().zeros_like();
+            live.backward(model, &zeros, None);
+            assert_eq!(model.gradient().expect("a gradient").count_nonzero(None).int64_value(&[]), 0);
+        }
+    });
 }
 
 /// Shared experts, biases, a dense first layer and gated DeltaNet, each with one and with two replicas of an expert.
