@@ -61,7 +61,9 @@ resharding = partial(
     made_up,
     PROGRAMS / "grpo.rlhf",
     {"base": "Qwen3-8B"},
-    params={"batch": "4", "group": "2", "limit": "4"},
+    params={"batch": "4", "group": "2", "limit": "8"},
+    # Responses must reach their answers, since equal rewards would skip the backward pass.
+    mean_length=4,
     reshards=True,
 )
 
