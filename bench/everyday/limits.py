@@ -17,6 +17,7 @@ from .jobs import LORA_RANK, Job
 from .rows import given_responses, prompt_tokens, rows_of
 
 F32_BYTES = 4
+BF16_BYTES = 2
 # Four bits, and an f32 scale for each block of 64.
 NF4_BYTES = 0.5 + 4 / 64
 
@@ -100,10 +101,19 @@ def work_of(job: Job, model: Path, lengths: list[int]) -> Work:
     if not job.is_sampled:
         return Work(training, 0, 0)
 
-    weight_bytes = sizes.body * (NF4_BYTES if job.weights == "4bit" else F32_BYTES)
-    weight_bytes += (sizes.head + sizes.adapters) * F32_BYTES
+    weight_bytes = sizes.body * bytes_per_layer_weight(job, model) + (sizes.head + sizes.adapters) * F32_BYTES
     cached_tokens = max(lengths) * prefilled + sum(length * (length - 1) // 2 for length in lengths)
     return Work(training, forward + adapters, max(lengths) * weight_bytes + cached_tokens * 2 * sizes.keys * F32_BYTES)
+
+
+def bytes_per_layer_weight(job: Job, model: Path) -> float:
+    """Under LoRA, the frozen layers of a bf16 checkpoint need no more than bf16."""
+    if job.weights == "4bit":
+        return NF4_BYTES
+
+    config = config_of(model)
+    is_bf16 = config.get("dtype", config.get("torch_dtype")) == "bfloat16"
+    return BF16_BYTES if job.weights == "lora" and is_bf16 else F32_BYTES
 
 
 def measure_limits() -> Json:
