@@ -50,14 +50,19 @@ pub struct SavedAttention {
     unnormed: Option<qk_norm::Unnormed>,
     /// The sigmoids of the output gates, and the gated output.
     gates: Option<[Tensor; 2]>,
-    /// The CPU kernel's output and log-sum-exp.
-    attended: Option<AttentionOutput>,
-    /// FlashAttention's output and log-sum-exp.
-    flash: Option<rlhf_kernels::flash::Saved>,
-    /// The results of the calls of memory-efficient attention.
-    efficient: Vec<rlhf_kernels::flash::efficient::Saved>,
-    /// Attention probabilities of the blocks that keep them.
-    probabilities: Vec<Option<Tensor>>,
+    /// `None` if the softmax read a KV cache.
+    softmax: Option<SavedSoftmax>,
+}
+
+/// What each [`AttentionBackend`] keeps of its softmax.
+#[derive(Debug)]
+enum SavedSoftmax {
+    Kernel(AttentionOutput),
+    Flash(rlhf_kernels::flash::Saved),
+    /// The result of each call.
+    Efficient(Vec<rlhf_kernels::flash::efficient::Saved>),
+    /// The probabilities of the blocks that keep them.
+    Blocks(Vec<Option<Tensor>>),
 }
 
 impl PackedAttention {
@@ -108,36 +113,49 @@ impl PackedAttention {
         let unnormed = qk_norm::forward(op, params, rope, &mut qkv, mode);
         let gathered = self.all_gather(&qkv);
 
-        let mut attended = None;
-        let mut flash = None;
-        let mut probabilities = vec![];
-        let mut efficient = vec![];
-        let (mut out, lse) = cache_hook(&qkv).unwrap_or_else(|| match &self.backend {
-            AttentionBackend::Kernel(kernel) => {
-                let saved = attended.insert(kernel.forward(&qkv, gathered.as_ref()));
-                (saved.out.shallow_clone(), op.lse.map(|_| saved.lse.shallow_clone()))
+        let (mut out, lse, softmax) = match cache_hook(&qkv) {
+            Some((out, lse)) => (out, lse, None),
+            None => {
+                let (out, lse, saved) = self.attend(op, &qkv, gathered.as_ref(), mode);
+                (out, lse, Some(saved))
             }
-            AttentionBackend::Flash(plan) => {
-                let saved = flash.insert(plan.forward(&qkv, gathered.as_ref()));
-                (saved.out.flatten(1, 2), op.lse.map(|_| saved.lse()))
-            }
-            AttentionBackend::Efficient(plan) => {
-                let out = plan.forward(&qkv, gathered.as_ref(), &mut efficient);
-                (out, op.lse.map(|_| plan.lse(&efficient)))
-            }
-            AttentionBackend::Blocks(blocks) => {
-                let saved = (mode == Mode::Training).then_some(&mut probabilities);
-                let out = blocks.forward(&qkv, gathered.as_ref(), saved);
-                (out, op.lse.map(|_| blocks.lse(&qkv, gathered.as_ref())))
-            }
-        });
+        };
 
         let gates = gates.map(|gates| {
             out = &out * &gates;
             [gates, out.shallow_clone()]
         });
-        let saved = SavedAttention { qkv, gathered, unnormed, gates, attended, flash, efficient, probabilities };
-        (out, lse, saved)
+        (out, lse, SavedAttention { qkv, gathered, unnormed, gates, softmax })
+    }
+
+    /// Runs the backend. Returns its output, the log-sum-exp if the op asks for it, and what its backward pass reads.
+    fn attend(
+        &self,
+        op: &AttentionOp,
+        qkv: &Tensor,
+        gathered: Option<&Tensor>,
+        mode: Mode,
+    ) -> (Tensor, Option<Tensor>, SavedSoftmax) {
+        match &self.backend {
+            AttentionBackend::Kernel(kernel) => {
+                let saved = kernel.forward(qkv, gathered);
+                (saved.out.shallow_clone(), op.lse.map(|_| saved.lse.shallow_clone()), SavedSoftmax::Kernel(saved))
+            }
+            AttentionBackend::Flash(plan) => {
+                let saved = plan.forward(qkv, gathered);
+                (saved.out.flatten(1, 2), op.lse.map(|_| saved.lse()), SavedSoftmax::Flash(saved))
+            }
+            AttentionBackend::Efficient(plan) => {
+                let mut saved = vec![];
+                let out = plan.forward(qkv, gathered, &mut saved);
+                (out, op.lse.map(|_| plan.lse(&saved)), SavedSoftmax::Efficient(saved))
+            }
+            AttentionBackend::Blocks(blocks) => {
+                let mut saved = vec![];
+                let out = blocks.forward(qkv, gathered, (mode == Mode::Training).then_some(&mut saved));
+                (out, op.lse.map(|_| blocks.lse(qkv, gathered)), SavedSoftmax::Blocks(saved))
+            }
+        }
     }
 
     /// Accumulates the gradients of the QK norms and returns that of the op's input.
@@ -161,17 +179,20 @@ impl PackedAttention {
         let saved_kv = saved.gathered.as_ref().map(Tensor::shallow_clone);
         let gathered = saved_kv.or_else(|| self.all_gather(qkv));
         let gathered = gathered.as_ref();
-        let (mut d_qkv, d_gathered) = match &self.backend {
-            AttentionBackend::Kernel(kernel) => {
-                let attended = saved.attended.as_ref().expect("its forward pass saves it");
-                kernel.backward(qkv, gathered, attended, &d_out, d_lse)
+        let (mut d_qkv, d_gathered) = match (&self.backend, &saved.softmax) {
+            (AttentionBackend::Kernel(kernel), Some(SavedSoftmax::Kernel(saved))) => {
+                kernel.backward(qkv, gathered, saved, &d_out, d_lse)
             }
-            AttentionBackend::Flash(flash) => {
-                let saved = saved.flash.as_ref().expect("its forward pass saves it");
-                flash.backward(qkv, gathered, saved, &d_out, d_lse)
+            (AttentionBackend::Flash(plan), Some(SavedSoftmax::Flash(saved))) => {
+                plan.backward(qkv, gathered, saved, &d_out, d_lse)
             }
-            AttentionBackend::Efficient(plan) => plan.backward(qkv, gathered, &saved.efficient, &d_out, d_lse),
-            AttentionBackend::Blocks(blocks) => blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse),
+            (AttentionBackend::Efficient(plan), Some(SavedSoftmax::Efficient(saved))) => {
+                plan.backward(qkv, gathered, saved, &d_out, d_lse)
+            }
+            (AttentionBackend::Blocks(blocks), Some(SavedSoftmax::Blocks(saved))) => {
+                blocks.backward(qkv, gathered, saved, &d_out, d_lse)
+            }
+            _ => unreachable!("this backend ran the forward pass"),
         };
         drop(d_out);
 
