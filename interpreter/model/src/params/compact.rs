@@ -13,9 +13,13 @@ use crate::ops::linear::Matrix;
 use crate::params::map::ParameterMap;
 use crate::params::weights::{Cursor, Parameter, Slot};
 
-/// The parameters of the local layers, by the offset that they would have in a flat buffer.
+/// The parameters of the local layers.
 #[derive(Debug)]
-pub(crate) struct CompactLayers(BTreeMap<i64, Matrix>);
+pub(crate) struct CompactLayers {
+    format: BaseFormat,
+    /// By the offset that they would have in a flat buffer.
+    parameters: BTreeMap<i64, Matrix>,
+}
 
 impl CompactLayers {
     /// Layers whose parameters have no values yet. A [`BaseFormat::Full`] base has none.
@@ -26,7 +30,7 @@ impl CompactLayers {
                 first if is_compact(first) => (slot.offset, compact_matrix(slot, first)),
                 _ => (slot.offset, Matrix::Dense(Tensor::empty(&slot.shape[..], options))),
             };
-            Some(CompactLayers(slots().map(blank).collect()))
+            Some(CompactLayers { format, parameters: slots().map(blank).collect() })
         };
 
         let (_, device) = options;
@@ -50,12 +54,12 @@ impl CompactLayers {
     }
 
     pub(crate) fn is_nf4(&self) -> bool {
-        self.0.values().any(|matrix| matches!(matrix, Matrix::Nf4(..)))
+        self.format == BaseFormat::Nf4
     }
 
     /// The parameter at a slot of a layer, or one of the stored tensors that it fuses.
     pub(crate) fn at(&self, slot: &Slot) -> Matrix {
-        let (start, matrix) = self.0.range(..=slot.offset).next_back().expect("a slot of a layer");
+        let (start, matrix) = self.parameters.range(..=slot.offset).next_back().expect("a slot of a layer");
         let columns = slot.shape.get(1).unwrap_or(&1);
         matrix.narrow((slot.offset - start) / columns, slot.shape[0])
     }
