@@ -92,7 +92,7 @@ impl<'a> Matrix<'a> {
         Ok(Matrix { elements: Elements::of(tensor)?, rows: rows as usize, columns: columns as usize })
     }
 
-    /// The same weights, for products whose inputs must not be rounded to bf16.
+    /// Marks bf16 weights, so that their products do not round the inputs to bf16.
     pub fn with_f32_inputs(self) -> Self {
         match self.elements {
             Elements::Bf16(x) => Matrix { elements: Elements::F32InBf16(x), ..self },

@@ -49,7 +49,7 @@ impl Branch {
         self.before.iter().map(Range::len).sum()
     }
 
-    /// The same tokens as shorter branches, so that threads can share a long sequence.
+    /// Splits the branch into shorter ones, so that threads can share a long sequence.
     fn parts(&self) -> impl Iterator<Item = Branch> {
         let len = self.tokens.len().div_ceil(MAX_PARTS).next_multiple_of(QUERIES).max(MIN_PART_TOKENS);
         ranges(self.tokens.clone(), len).map(|tokens| {
