@@ -252,7 +252,16 @@ impl<'a> SegmentedInput<'a> {
     }
 
     fn mean(&self) -> Result<Tensor> {
-        Ok(self.sum(&self.x)?.f_div(&self.counts.f_clamp_min(1.0)?)?)
+        let x = &self.x;
+        let mean = self.sum(x)?.f_div(&self.counts.f_clamp_min(1.0)?)?;
+
+        // Clamping undoes the rounding in the mean of equal rewards, so that their advantages are 0 and need no backward
+        // pass. It would change a gradient, and across ranks the extremes of segments would cost two more collectives.
+        let can_clamp = self.segments.is_none() && !x.requires_grad() && x.numel() > 0;
+        if !can_clamp {
+            return Ok(mean);
+        }
+        Ok(mean.f_maximum(&x.f_amin(-1, false)?)?.f_minimum(&x.f_amax(-1, false)?)?)
     }
 
     fn var(&self, biased: bool) -> Result<Tensor> {

@@ -82,6 +82,19 @@ fn std_of_one_element_is_none_unless_biased() {
 }
 
 #[test]
+fn mean_of_equal_rewards_is_exactly_that_reward() {
+    let rewards = Vec::from_iter((1..20).map(|n| f64::from(n) * 0.05));
+    for size in [3, 6, 7, 12] {
+        let groups = Vec::from_iter(rewards.iter().map(|reward| vec![reward; size]));
+        let mut build = Build::new();
+        let r = build.input("r", Elem::Float, &[B, G]);
+        let mean = build.reduce(Reduce::Mean, r, &[G]);
+
+        assert_eq!(value(&build, mean, &[("r", json!(groups))]), json!(rewards));
+    }
+}
+
+#[test]
 fn std_of_equal_elements_is_exactly_zero() {
     for size in [3, 6, 7, 12] {
         let groups = Vec::from_iter((1..20).map(|n| vec![f64::from(n) * 0.05; size]));
