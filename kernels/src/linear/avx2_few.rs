@@ -9,11 +9,12 @@ use std::arch::x86_64::*;
 
 use super::avx2_words::{LOAD_BYTES, WORDS, element, load_transposed};
 use super::tile::WeightElement;
-use super::{FEW, avx2_pairs};
+use super::{FEW, avx2_nf4, avx2_pairs};
+use crate::nf4;
 use crate::panel::{LANES, Lanes, Panels};
 
 /// Output features per register.
-const GROUP: usize = WORDS;
+pub(super) const GROUP: usize = WORDS;
 /// Output features of the largest tile.
 pub(super) const TILE: usize = 2 * GROUP;
 /// The distance at which addresses share a set of the L1 cache.
@@ -63,6 +64,19 @@ impl FewRows {
         }
     }
 
+    /// [`Self::multiply`] for weight rows that are whole NF4 blocks, and at most [`avx2_nf4::MAX_ROWS`] rows.
+    pub fn multiply_nf4(&self, blocks: &[[u8; nf4::BYTES]], out: &mut [Lanes]) {
+        // SAFETY: a `FewRows` exists only on a CPU with AVX2 and FMA.
+        unsafe {
+            match self.rows {
+                1 => avx2_nf4::tiles::<2, 1>(self.values.as_chunks().0, blocks, out),
+                2 => avx2_nf4::tiles::<2, 2>(self.values.as_chunks().0, blocks, out),
+                4 => avx2_nf4::tiles::<1, 4>(self.values.as_chunks().0, blocks, out),
+                rows => unreachable!("no NF4 microkernel has {rows} rows"),
+            }
+        }
+    }
+
     fn in_groups<E: WeightElement, const G: usize>(&self, w: &[E], out: &mut [Lanes]) {
         let pairs = self.values.as_chunks::<2>().0;
         // SAFETY: a `FewRows` exists only on a CPU with AVX2 and FMA.
@@ -81,13 +95,20 @@ impl FewRows {
 #[target_feature(enable = "avx2,fma")]
 fn tiles<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[E], out: &mut [Lanes]) {
     for (w, out) in w.chunks_exact(G * GROUP * x.len()).zip(out.chunks_exact_mut(G * GROUP)) {
-        out.fill(Lanes::ZERO);
-        for (sums, out) in tile::<E, G, R>(x, w).into_iter().zip(out.chunks_exact_mut(GROUP)) {
-            for (row, sum) in sums.into_iter().enumerate() {
-                // SAFETY: a register is eight floats.
-                let sum: [f32; GROUP] = unsafe { std::mem::transmute(sum) };
-                out.iter_mut().zip(sum).for_each(|(out, sum)| out.0[row] = sum);
-            }
+        store_tile(tile::<E, G, R>(x, w), out);
+    }
+}
+
+/// Stores a tile's sums, which come by group and row. The lanes of other rows become 0.
+#[inline]
+#[target_feature(enable = "avx2,fma")]
+pub(super) fn store_tile<const G: usize, const R: usize>(sums: [[__m256; R]; G], out: &mut [Lanes]) {
+    out.fill(Lanes::ZERO);
+    for (sums, out) in sums.into_iter().zip(out.chunks_exact_mut(GROUP)) {
+        for (row, sum) in sums.into_iter().enumerate() {
+            // SAFETY: a register is eight floats.
+            let sum: [f32; GROUP] = unsafe { std::mem::transmute(sum) };
+            out.iter_mut().zip(sum).for_each(|(out, sum)| out.0[row] = sum);
         }
     }
 }

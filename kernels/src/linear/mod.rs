@@ -11,6 +11,8 @@ mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx2_few;
 #[cfg(target_arch = "x86_64")]
+mod avx2_nf4;
+#[cfg(target_arch = "x86_64")]
 mod avx2_pairs;
 #[cfg(target_arch = "x86_64")]
 mod avx2_words;
@@ -22,6 +24,7 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use crate::activation::{self, Activation};
+use crate::nf4::Nf4Rows;
 use crate::panel::{LANES, Lanes, Panels};
 use crate::parallel::{SharedSlice, for_each};
 use crate::product::blocked::ranges;
@@ -84,11 +87,24 @@ impl<'a> Product<'a> {
                 self.multiply(&extent.panels, widened, out);
             }),
             Elements::Bf16(w) | Elements::F32InBf16(w) => self.multiply(&extent.panels, w, out),
-            Elements::Nf4(w) => with_buffer(w.len(), |dequantized| {
-                w.expand(dequantized);
-                self.multiply(&extent.panels, dequantized, out);
-            }),
+            Elements::Nf4(w) => self.multiply_nf4(extent, w, out),
         }
+    }
+
+    /// Dequantises the weight rows `w` in registers if the batch has few rows, and otherwise into a buffer.
+    fn multiply_nf4(&self, extent: &Extent, w: Nf4Rows, out: &mut Block) {
+        #[cfg(target_arch = "x86_64")]
+        if self.x.rows() <= avx2_nf4::MAX_ROWS
+            && extent.features.len().is_multiple_of(avx2_few::TILE)
+            && let (Some(few), Some(blocks)) = (&self.few_rows, w.whole_blocks())
+        {
+            return few.multiply_nf4(blocks, &mut out[0]);
+        }
+
+        with_buffer(w.len(), |dequantized| {
+            w.expand(dequantized);
+            self.multiply(&extent.panels, dequantized, out);
+        })
     }
 
     /// Multiplies one or two panels by the weight rows `w`.

@@ -3,7 +3,8 @@
 use super::*;
 #[cfg(target_arch = "x86_64")]
 use crate::avx512::has_bf16;
-use tch::{Kind, Tensor};
+use crate::nf4::Nf4;
+use tch::{Device, Kind, Tensor};
 
 #[cfg(not(target_arch = "x86_64"))]
 fn has_bf16() -> bool {
@@ -126,6 +127,27 @@ fn project_keeps_its_bits_if_f32_weights_are_stored_in_bf16() {
 
         let expected = output_with(linear(&stored.to_kind(Kind::Float)).weight);
         assert_eq!(output_with(linear(&stored).weight.with_f32_inputs()), expected);
+    }
+}
+
+#[test]
+fn project_with_nf4_weights_has_the_bits_of_their_dequantised_values() {
+    for (outputs, columns) in [(80, 0..192), (53, 64..128), (48, 8..136)] {
+        let inputs = columns.len() as i64;
+        let mut nf4 = Nf4::blank(outputs, columns, Device::Cpu);
+        nf4.fill(&random([outputs, 192]));
+        let mut dequantized = random([outputs, inputs]);
+        crate::Variant::Reference.expand(&nf4, &mut dequantized).expect("equal shapes");
+
+        for rows in 1..=18 {
+            let x = panels(&random([rows, inputs]));
+            let output_with = |weight: Matrix| {
+                let mut y = Panels::new(outputs as usize);
+                project(&x, &Linear::new(weight, None), &mut y);
+                y.to_rows()
+            };
+            assert_eq!(output_with(nf4.matrix()), output_with(linear(&dequantized).weight), "{rows} rows");
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! the unsharded matrix, so quantised values do not depend on the sharding.
 
 #[cfg(target_arch = "x86_64")]
-mod avx2;
+pub(crate) mod avx2;
 mod plain;
 
 use std::ops::Range;
@@ -18,9 +18,9 @@ use crate::storage::{Elements, Matrix};
 use crate::{FastPath, KernelError, Variant};
 
 /// Weights that share a scale.
-const BLOCK: usize = 64;
+pub(crate) const BLOCK: usize = 64;
 /// Bytes of a block: its scale in f32, then two weights per byte, the first in the lower bits.
-const BYTES: usize = 4 + BLOCK / 2;
+pub(crate) const BYTES: usize = 4 + BLOCK / 2;
 
 /// Quantiles of the normal distribution, scaled to ±1, with an exact 0.
 const LEVELS: [f32; 16] = [
@@ -192,13 +192,17 @@ impl Nf4Rows<'_> {
         weights
     }
 
+    /// The blocks of all rows, unless the columns begin or end inside a block.
+    pub(crate) fn whole_blocks(&self) -> Option<&[[u8; BYTES]]> {
+        (self.columns == self.pitch() * BLOCK).then_some(self.blocks)
+    }
+
     /// Dequantises the rows into `out`.
     pub(crate) fn expand(&self, out: &mut [f32]) {
-        if self.columns == self.pitch() * BLOCK {
-            return expand_blocks(self.blocks, out.as_chunks_mut().0);
+        if let Some(blocks) = self.whole_blocks() {
+            return expand_blocks(blocks, out.as_chunks_mut().0);
         }
 
-        // The columns begin or end inside a block.
         let mut row = vec![[0f32; BLOCK]; self.pitch()];
         for (out, blocks) in out.chunks_exact_mut(self.columns).zip(self.blocks.chunks_exact(self.pitch())) {
             expand_blocks(blocks, &mut row);
