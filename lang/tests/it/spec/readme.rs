@@ -34,9 +34,16 @@ fn readme_figures_match_the_benchmarks() {
         let cell = line.and_then(|line| line.split('|').nth(column));
         cell.expect("the table has the row").trim()
     };
+
+    // The first table has the everyday jobs.
+    let table = benchmarks.lines().skip_while(|line| !line.starts_with("|---")).skip(1);
+    let ratio_of = |row: &str| row.split('|').nth(4)?.split_whitespace().next()?.parse::<f64>().ok();
+    let rows = table.take_while(|line| line.starts_with('|'));
+    let mut ratios = Vec::from_iter(rows.map(|row| ratio_of(row).expect("each job has a ratio")));
+    ratios.sort_by(f64::total_cmp);
+
     for figure in [
-        format!("{} times as fast", cell("| GRPO", 5)),
-        format!("{} times in bf16", cell("| | bf16; TRL with bf16 weights", 5)),
+        format!("{:.1} to {:.1} times as fast", ratios[0], ratios[ratios.len() - 1]),
         format!("in {}", cell("| `rlhf check grpo`, cached", 2)),
     ] {
         assert!(readme.contains(&figure), "the README lacks `{figure}`");
