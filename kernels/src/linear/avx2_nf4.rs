@@ -9,13 +9,12 @@ use std::array::from_fn;
 use super::avx2_few::{GROUP, store_tile};
 use super::avx2_words::{LOAD_BYTES, load_transposed};
 use crate::nf4::avx2::LevelTables;
-use crate::nf4::{BLOCK, BYTES};
+use crate::nf4::{BLOCK, BYTES, SCALE_BYTES};
 use crate::panel::Lanes;
 use crate::simd::prefetch;
 
 /// The sums of more rows would leave no registers for dequantising.
 pub(super) const MAX_ROWS: usize = 4;
-const SCALE_BYTES: usize = size_of::<f32>();
 const CODES_PER_LOAD: usize = 2 * LOAD_BYTES;
 const CODES_PER_WORD: usize = 8;
 
@@ -48,17 +47,30 @@ fn tile<const G: usize, const R: usize>(
 
         for (load, x) in x.as_chunks::<CODES_PER_LOAD>().0.iter().enumerate() {
             let words: [_; G] = from_fn(|group| codes_of(&groups[group], load));
-            for (word, x) in x.as_chunks::<CODES_PER_WORD>().0.iter().enumerate() {
-                for (half, x) in x.as_chunks::<4>().0.iter().enumerate() {
-                    for (group, sums) in sums.iter_mut().enumerate() {
-                        let levels = tables.look_up(one_code_per_byte(words[group][word], half));
-                        add_terms(sums, x, levels, scales[group]);
-                    }
-                }
-            }
+            add_load(&mut sums, x, &words, &scales, tables);
         }
     }
     sums
+}
+
+/// Adds the terms of one load of codes to the sums of each group.
+#[inline]
+#[target_feature(enable = "avx2,fma")]
+fn add_load<const G: usize, const R: usize>(
+    sums: &mut [[__m256; R]; G],
+    x: &[[f32; R]; CODES_PER_LOAD],
+    words: &[[__m256; 4]; G],
+    scales: &[__m256; G],
+    tables: &LevelTables,
+) {
+    for (word, x) in x.as_chunks::<CODES_PER_WORD>().0.iter().enumerate() {
+        for (half, x) in x.as_chunks::<4>().0.iter().enumerate() {
+            for (group, sums) in sums.iter_mut().enumerate() {
+                let levels = tables.look_up(unpack_half_words(words[group][word], half));
+                add_terms(sums, x, levels, scales[group]);
+            }
+        }
+    }
 }
 
 /// Adds the terms of four consecutive inputs to a group's sums.
@@ -92,7 +104,7 @@ fn codes_of(group: &[&[u8; BYTES]; GROUP], load: usize) -> [__m256; 4] {
 /// The four codes in the first or second half of each word, in the order that gives each code a register of levels.
 #[inline]
 #[target_feature(enable = "avx2,fma")]
-fn one_code_per_byte(words: __m256, half: usize) -> __m256i {
+fn unpack_half_words(words: __m256, half: usize) -> __m256i {
     // Each byte is taken twice, and the second copy is shifted down to its upper code.
     let first_half = _mm_setr_epi8(0, 4, 8, 12, 0, 4, 8, 12, 1, 5, 9, 13, 1, 5, 9, 13);
     let order = _mm256_broadcastsi128_si256(_mm_add_epi8(first_half, _mm_set1_epi8(2 * half as i8)));

@@ -114,19 +114,20 @@ fn logits_are_batch_invariant() {
     }
 }
 
+fn projected(x: &Panels, outputs: i64, weight: Matrix) -> Vec<f32> {
+    let mut y = Panels::new(outputs as usize);
+    project(x, &Linear::new(weight, None), &mut y);
+    y.to_rows()
+}
+
 #[test]
 fn project_keeps_its_bits_if_f32_weights_are_stored_in_bf16() {
     for (rows, inputs, outputs) in SHAPES {
         let x = panels(&random([rows, inputs]));
         let stored = random([outputs, inputs]).to_kind(Kind::BFloat16);
-        let output_with = |weight: Matrix| {
-            let mut y = Panels::new(outputs as usize);
-            project(&x, &Linear::new(weight, None), &mut y);
-            y.to_rows()
-        };
 
-        let expected = output_with(linear(&stored.to_kind(Kind::Float)).weight);
-        assert_eq!(output_with(linear(&stored).weight.with_f32_inputs()), expected);
+        let expected = projected(&x, outputs, linear(&stored.to_kind(Kind::Float)).weight);
+        assert_eq!(projected(&x, outputs, linear(&stored).weight.with_f32_inputs()), expected);
     }
 }
 
@@ -141,12 +142,11 @@ fn project_with_nf4_weights_has_the_bits_of_their_dequantised_values() {
 
         for rows in 1..=18 {
             let x = panels(&random([rows, inputs]));
-            let output_with = |weight: Matrix| {
-                let mut y = Panels::new(outputs as usize);
-                project(&x, &Linear::new(weight, None), &mut y);
-                y.to_rows()
-            };
-            assert_eq!(output_with(nf4.matrix()), output_with(linear(&dequantized).weight), "{rows} rows");
+            assert_eq!(
+                projected(&x, outputs, nf4.matrix()),
+                projected(&x, outputs, linear(&dequantized).weight),
+                "{rows} rows"
+            );
         }
     }
 }

@@ -20,7 +20,8 @@ use crate::{FastPath, KernelError, Variant};
 /// Weights that share a scale.
 pub(crate) const BLOCK: usize = 64;
 /// Bytes of a block: its scale in f32, then two weights per byte, the first in the lower bits.
-pub(crate) const BYTES: usize = 4 + BLOCK / 2;
+pub(crate) const BYTES: usize = SCALE_BYTES + BLOCK / 2;
+pub(crate) const SCALE_BYTES: usize = size_of::<f32>();
 
 /// Quantiles of the normal distribution, scaled to ±1, with an exact 0.
 const LEVELS: [f32; 16] = [
@@ -115,11 +116,11 @@ impl Nf4 {
             for (out, weights) in out.chunks_exact_mut(BYTES).zip(blocks) {
                 // `total_cmp` keeps a NaN, which `f32::max` would drop.
                 let scale = weights.iter().map(|w| w.abs()).max_by(f32::total_cmp).unwrap_or(0.0);
-                out[..4].copy_from_slice(&scale.to_le_bytes());
+                out[..SCALE_BYTES].copy_from_slice(&scale.to_le_bytes());
                 for (i, weight) in weights.iter().enumerate() {
                     // The index of the nearest level is the number of midpoints below the scaled weight.
                     let level = midpoints.iter().filter(|b| weight / scale > **b).count();
-                    out[4 + i / 2] |= (level as u8) << (4 * (i % 2));
+                    out[SCALE_BYTES + i / 2] |= (level as u8) << (4 * (i % 2));
                 }
             }
         });
