@@ -255,13 +255,12 @@ impl<'a> SegmentedInput<'a> {
         let x = &self.x;
         let mean = self.sum(x)?.f_div(&self.counts.f_clamp_min(1.0)?)?;
 
-        // Clamping undoes the rounding in the mean of equal rewards, so that their advantages are 0 and need no backward
-        // pass. It would change a gradient, and across ranks the extremes of segments would cost two more collectives.
+        // Clamping would change a gradient, and across ranks the extremes of segments would cost two more collectives.
         let can_clamp = self.segments.is_none() && !x.requires_grad() && x.numel() > 0;
         if !can_clamp {
             return Ok(mean);
         }
-        Ok(mean.f_maximum(&x.f_amin(-1, false)?)?.f_minimum(&x.f_amax(-1, false)?)?)
+        clamped_mean(&mean, &x.f_amin(-1, false)?, &x.f_amax(-1, false)?)
     }
 
     fn var(&self, biased: bool) -> Result<Tensor> {
@@ -290,10 +289,9 @@ impl<'a> SegmentedInput<'a> {
 
         let max = |x: &Tensor| self.max(&x.f_masked_fill(&is_none, f64::NEG_INFINITY)?);
         let min = || -> Result<Tensor> { Ok(max(&self.x.f_neg()?)?.f_neg()?) };
-        // Clamping undoes the rounding in the mean of equal elements, whose advantages must be 0.
         let mean = || -> Result<Tensor> {
             let mean = self.sum(&zeroed)?.f_div(&counts.f_clamp_min(1.0)?)?;
-            Ok(mean.f_maximum(&min()?)?.f_minimum(&max(&self.x)?)?)
+            clamped_mean(&mean, &min()?, &max(&self.x)?)
         };
         let variance = || -> Result<Tensor> {
             let centred = self.x.f_sub(&self.broadcast(&mean()?)?)?.f_masked_fill(&is_none, 0.0)?;
@@ -405,4 +403,9 @@ impl<'a> SegmentedInput<'a> {
 fn reshape_last(x: &Tensor, mut lead: Vec<i64>, n: i64) -> Result<Tensor> {
     lead.push(n);
     Ok(x.f_reshape(&lead)?)
+}
+
+/// Undoes the rounding in the mean of equal rewards, so that their advantages are 0 and need no backward pass.
+fn clamped_mean(mean: &Tensor, min: &Tensor, max: &Tensor) -> Result<Tensor> {
+    Ok(mean.f_maximum(min)?.f_minimum(max)?)
 }
