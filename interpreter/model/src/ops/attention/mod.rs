@@ -54,7 +54,7 @@ pub struct SavedAttention {
     softmax: Option<SavedSoftmax>,
 }
 
-/// What each [`AttentionBackend`] keeps of its softmax.
+/// The activations that each [`AttentionBackend`] saves for its backward pass.
 #[derive(Debug)]
 enum SavedSoftmax {
     Kernel(AttentionOutput),
