@@ -38,12 +38,20 @@ fn readme_figures_match_the_benchmarks() {
     // The first table has the everyday jobs.
     let table = benchmarks.lines().skip_while(|line| !line.starts_with("|---")).skip(1);
     let ratio_of = |row: &str| row.split('|').nth(4)?.split_whitespace().next()?.parse::<f64>().ok();
-    let rows = table.take_while(|line| line.starts_with('|'));
-    let mut ratios = Vec::from_iter(rows.map(|row| ratio_of(row).expect("each job has a ratio")));
-    ratios.sort_by(f64::total_cmp);
+    let memory_percent_of = |row: &str| {
+        let (trl, rlhf) = row.split('|').nth(5)?.trim().split_once(", ")?;
+        Some(100.0 * rlhf.parse::<f64>().ok()? / trl.parse::<f64>().ok()?)
+    };
+    let rows = Vec::from_iter(table.take_while(|line| line.starts_with('|')));
+    let range_of = |figure_of: fn(&str) -> Option<f64>, digits: usize| {
+        let mut figures = Vec::from_iter(rows.iter().map(|row| figure_of(row).expect("each job has the figure")));
+        figures.sort_by(f64::total_cmp);
+        format!("{:.digits$} to {:.digits$}", figures[0], figures[figures.len() - 1])
+    };
 
     for figure in [
-        format!("{:.1} to {:.1} times as fast", ratios[0], ratios[ratios.len() - 1]),
+        format!("{} times as fast", range_of(ratio_of, 1)),
+        format!("in {} % of its memory", range_of(memory_percent_of, 0)),
         format!("in {}", cell("| `rlhf check grpo`, cached", 2)),
     ] {
         assert!(readme.contains(&figure), "the README lacks `{figure}`");
