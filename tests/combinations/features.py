@@ -169,7 +169,7 @@ FEATURES = {
 # draws the features named here from these values. None is an absent feature.
 SCENARIO_PERIOD = 16
 TWO_REPLICAS: Scenario = {"ranks": [2], "data_parallel": [True]}
-# Adapters are not sharded, so LoRA would turn ZeRO-2 off.
+# ZeRO does not shard adapters, so LoRA would turn ZeRO-2 off.
 SHARDED = TWO_REPLICAS | {"lora": [None]}
 UNEVEN_SCORING = SHARDED | {"zero": [3], "micro": [2], "placement": ["shared", "layout"]}
 FAILED_RESET = SHARDED | {"environment": ["FailingGame"], "micro": [1], "filter": [None], "selection": [None]}
@@ -180,6 +180,9 @@ BALANCE_FILLER = SHARDED | EXACT_SELECTION | BALANCE_LOSS | {"zero": [2, 3]}
 DELTA_LAYERS = EXACT_SELECTION | {"family": DELTA_FAMILIES, "micro": [None]}
 EMPTY_SELECTION: Scenario = {"selection": ["sometimes-empty"], "train_over_selection": [None]}
 SMALL_PASSES: Scenario = {"small_sizes": [True], "micro": [None], "balance_loss": [None]}
+# gpt-oss has no adapters on its experts.
+ADAPTED_MOE_FAMILIES = [name for name, family in TEXT_FAMILIES.items() if family.experts and name != "gpt-oss"]
+EXPERT_ADAPTERS: Scenario = {"family": ADAPTED_MOE_FAMILIES, "lora": ["plain", "plain", "4-bit"]}
 SCENARIOS: list[Scenario] = [
     # ZeRO-3 replicas whose micro-batches lie on both sides of the token budget of scoring, small and default.
     UNEVEN_SCORING | {"small_sizes": [True], "second_data_set": ["answers"]},
@@ -197,6 +200,8 @@ SCENARIOS: list[Scenario] = [
     SHARDED | EXACT_SELECTION | SMALL_PASSES | {"zero": [2, 3], "selection": ["one", "all-but-one"]},
     # The tensor-core kernels, which need bf16.
     {"cuda": [True], "bf16": [True], "second_data_set": [None], "family": [*DELTA_FAMILIES, "qwen3-moe", "gpt-oss"]},
+    # The sharded adapters of experts are saved and resumed.
+    EXPERT_ADAPTERS | {"ranks": [2, 2, 4], "interruption": ["iterations", "SIGTERM"], "bf16": [None]},
 ]
 
 

@@ -4,13 +4,22 @@ import math
 import random
 
 from cases import Case, draw_case
-from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
+from features import (
+    ADAPTED_MOE_FAMILIES,
+    BALANCE_LOSS_FAMILIES,
+    DELTA_FAMILIES,
+    FEATURES,
+    SCENARIO_PERIOD,
+    SCENARIOS,
+    scenario,
+)
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
 FIXED_SEEDS = [
     11,
     111,
     279,
+    282,
     542,
     684,
     1078,
@@ -68,6 +77,7 @@ def required() -> set[str]:
             for value in REQUIRED_VALUES.get(name, SETTINGS[name].values)
         ),
         *(f"{degree} in {call}" for degree in DEGREES for call in ("roll", "train policy")),
+        *(f"expert adapters resumed under {degree}" for degree in ("ep", "pp", "tp")),
         "experts across replicas",
         "cp in training",
         "default sizes",
@@ -99,6 +109,8 @@ def covered(case: Case) -> set[str]:
         labels.add("experts across replicas")
     if "cp" in training:
         labels.add("cp in training")
+    if features["family"] in ADAPTED_MOE_FAMILIES and {"lora", "interruption"} <= features.keys():
+        labels |= {f"expert adapters resumed under {setting}" for setting in training}
 
     if not features.get("small_sizes"):
         labels.add("default sizes")

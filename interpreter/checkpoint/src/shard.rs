@@ -67,7 +67,7 @@ impl ModelShard {
     }
 
     /// This rank's index among those that divide the experts, and among those that divide each expert's width.
-    pub(crate) fn expert_shards(&self) -> [ShardIndex; 2] {
+    pub fn expert_shards(&self) -> [ShardIndex; 2] {
         let ranks_per_expert = self.tp.count * self.expert_replica.count / self.ep.max(1);
         let rank = self.expert_replica.index * self.tp.count + self.tp.index;
         [

@@ -30,9 +30,10 @@ const SERVED_ADAPTERS: [&str; 14] = [
     "gpt_neox",
 ];
 
-/// Whether servers are given a model's LoRA adapters rather than merged weights.
+/// Whether servers are given a model's LoRA adapters rather than merged weights. One rank writes them, so they must not be
+/// sharded, as an MoE's are.
 pub fn servers_read_adapters(config: &Config) -> bool {
-    config.composite.is_none() && SERVED_ADAPTERS.contains(&config.family.model_type)
+    config.composite.is_none() && config.routing.is_none() && SERVED_ADAPTERS.contains(&config.family.model_type)
 }
 
 /// Whether a `lora:` changes the embedding or the LM head. Servers then get merged weights.

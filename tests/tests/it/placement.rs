@@ -326,8 +326,9 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> RunOu
     let text = |line: &Value| format!("{} {} {}", line["row"], line["sample"], line["response"]);
 
     let mut weights = BTreeMap::new();
-    for model in &graph.models {
-        let file = scene.path(&format!("{out}/{}/model.safetensors", model.name));
+    let files = graph.models.iter().flat_map(|model| [(model, "/model"), (model, "-adapter/adapter_model")]);
+    for (model, file) in files {
+        let file = scene.path(&format!("{out}/{}{file}.safetensors", model.name));
         if file.is_file() {
             for (name, tensor) in Tensor::read_safetensors(file).expect("a checkpoint") {
                 weights.insert(format!("{} {name}", model.name), tensor);
@@ -383,9 +384,12 @@ impl Baseline {
 
     fn assert_matches_with(&self, placement: &Placement, plan: &str, settings: Settings) {
         let actual = run_with(&self.scene, job(&self.scene, &self.graph, placement), "planned", settings);
-        let baseline = &self.output;
         std::fs::remove_dir_all(self.scene.path("planned")).expect("it is there");
+        self.assert_output_matches(&actual, plan);
+    }
 
+    fn assert_output_matches(&self, actual: &RunOutput, plan: &str) {
+        let baseline = &self.output;
         assert_eq!(actual.samples, baseline.samples, "{plan}");
         assert_eq!(actual.metrics.len(), baseline.metrics.len(), "{plan}");
         for ((metric, a), (_, b)) in actual.metrics.iter().zip(&baseline.metrics) {

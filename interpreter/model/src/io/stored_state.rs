@@ -70,14 +70,14 @@ impl StoredState {
         buffer: Buffer,
         values: &Tensor,
     ) -> Result<()> {
-        if model.adapters().is_some() {
+        if let Some(adapters) = model.adapters() {
             if self.is_sharded {
                 return model.fill_adapters(values, |rectangle| {
                     self.read(&tensor_name(model_name, buffer_name, ADAPTERS), rectangle)
                 });
             }
-            let adapters = self.whole_adapters(model_name, buffer_name, &values.size())?;
-            return model.fill_adapters(values, |rectangle| Ok(rectangle.of(&adapters)));
+            let stored = self.whole_adapters(model_name, buffer_name, &[adapters.map.shard.whole_count])?;
+            return model.fill_adapters(values, |rectangle| Ok(rectangle.of(&stored)));
         }
 
         if self.is_sharded {

@@ -1,7 +1,7 @@
 //! LoRA on a model shard: the low-rank terms that passes add to the frozen base, the reduction of their gradients to the adapters,
 //! and merging.
 //!
-//! The adapters exist in two forms. The *master* copy has the A and B of every module of the unsharded model, and the
+//! The adapters exist in two forms. The *master* copy has the whole A and B of every module that this rank holds, and the
 //! optimizer updates it. The *working* copy has one *term*, a pair of A and B, for each adapted matrix of this shard,
 //! and passes compute with it. A *link* pairs a submatrix of the master with its place in the working copy: weights are
 //! copied along the links, and gradients are copied back. A *table* is the embedding or the LM head.
@@ -16,7 +16,6 @@ use rlhf_comm::Combine;
 use tch::{Device, Tensor};
 
 use crate::architecture::SCALAR_HEAD;
-use crate::counts::{self, Payload};
 use crate::fault::Result;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule};
 use crate::lora::peft::PeftAdapter;
@@ -29,7 +28,7 @@ use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Cursor, Parameter, Slot};
 use crate::{Config, Dtype, LoraConfig, Model, Rectangle, Rounding, WeightInit, unwind_if_lost};
 
-/// The adapters of the whole model, and the working copy of them that this shard computes with.
+/// This rank's adapters, and the working copy of them that it computes with.
 #[derive(Debug)]
 pub(crate) struct LocalAdapters {
     pub(crate) adapters: Adapters,
@@ -262,10 +261,10 @@ impl Model {
     /// Attaches new adapters to this shard of a model of shape `whole`, and freezes the base; see [`AdapterMap::new`]. Collective
     /// over the mesh.
     pub fn adapt(&mut self, whole: &Config, lora: &LoraConfig, draws: &WeightInit) -> Result<()> {
-        let map = AdapterMap::new(whole, lora, draws.model)?;
+        let map = AdapterMap::new(whole, lora, draws.model)?.into_shard(&self.shard);
         let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
 
-        // Every rank holds all adapters, so initial values from the base are all-reduced from the ranks that have them.
+        // The head and the token rows are replicated, so their initial values are all-reduced from the ranks that have them.
         if let Some(head) = &map.head {
             let mut head = head.view(&flat);
             if self.shard.is_last() {
@@ -291,7 +290,7 @@ impl Model {
     /// that adapter's [unmerged](crate::Checkpoint::unmerged) base.
     pub fn continue_from(&mut self, dir: &Path) -> Result<()> {
         if let Some(adapted) = &self.adapted {
-            PeftAdapter::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters)?;
+            PeftAdapter::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters, &self.layout)?;
             adapted.refresh();
         }
         Ok(())
@@ -300,7 +299,7 @@ impl Model {
     /// Attaches the PEFT adapter in `dir` unmerged to a frozen model, which then computes what [`Model::adapt`] and
     /// [`Model::continue_from`] start from. The device holds only this shard's terms.
     pub fn adapt_frozen(&mut self, whole: &Config, lora: &LoraConfig, model: &str, dir: &Path) -> Result<()> {
-        let mut map = AdapterMap::new(whole, lora, model)?;
+        let mut map = AdapterMap::new(whole, lora, model)?.into_shard(&self.shard);
         // The base has the head.
         map.head = None;
         let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
@@ -311,7 +310,7 @@ impl Model {
         }
 
         let adapters = map.over(flat);
-        PeftAdapter::open(dir, whole)?.continue_in(&adapters)?;
+        PeftAdapter::open(dir, whole)?.continue_in(&adapters, &self.layout)?;
         self.attach(adapters);
         Ok(())
     }
@@ -339,7 +338,7 @@ impl Model {
         loss.share()
     }
 
-    /// The adapters of the whole model, if it has any.
+    /// This rank's adapters, if the model has any.
     pub fn adapters(&self) -> Option<&Adapters> {
         Some(&self.adapted.as_ref()?.adapters)
     }
@@ -362,8 +361,7 @@ impl Model {
             link.master.view(&gradient).copy_(&(link.working.view(local_gradient) * link.scale));
         }
 
-        let _payload = counts::sending(Payload::Weights);
-        unwind_if_lost(self.groups.all.all_reduce(&gradient, Combine::Sum));
+        self.reduce_adapters(&adapted.adapters.map.shard, &gradient);
         gradient
     }
 

@@ -1,8 +1,7 @@
 //! LoRA (Hu et al., 2022, arXiv:2106.09685): W + alpha/rank · B·A with only A and B trained.
 //!
-//! All else is frozen, except the head of a scalar model and the rows of chosen tokens. Adapters are small, so every rank has all of
-//! them, in an order that does not depend on the parallel layout.
-//! [`crate::lora::adapted`] derives a shard's working copy from them.
+//! All else is frozen, except the head of a scalar model and the rows of chosen tokens. [`crate::lora::sharding`] says which
+//! adapters a rank holds, and [`crate::lora::adapted`] derives its working copy from them.
 
 use rlhf_checkpoint::adapter::is_named;
 use rlhf_checkpoint::composite::module_name;
@@ -11,6 +10,7 @@ use rlhf_checkpoint::targets::{Targets, unknown_target};
 use tch::Tensor;
 
 use crate::fault::Result;
+use crate::lora::sharding::{AdapterShard, ExpertId};
 use crate::lora::tables::{AdaptedTable, TableUpdate};
 use crate::names::Form;
 use crate::params::map::ParameterMap;
@@ -42,7 +42,7 @@ pub enum BaseFormat {
     Bf16,
 }
 
-/// The adapters of a whole model.
+/// The adapters of a whole model, or a rank's shard of them.
 #[derive(Debug)]
 pub struct Adapters {
     pub(crate) map: AdapterMap,
@@ -50,7 +50,7 @@ pub struct Adapters {
     pub(crate) flat: Tensor,
 }
 
-/// The layout of the adapters' flat buffer: A and B of each linear layer, then the tables, then a scalar head.
+/// The layout of the adapters' flat buffer. Unsharded, it has A and B of each linear layer, then the tables, then a scalar head.
 #[derive(Clone, Debug)]
 pub struct AdapterMap {
     pub(crate) rank: i64,
@@ -63,6 +63,8 @@ pub struct AdapterMap {
     pub(crate) head: Option<Slot>,
     /// Elements of the buffer.
     pub count: i64,
+    /// The place of these adapters among those of the whole model.
+    pub(crate) shard: AdapterShard,
 }
 
 /// A target module: a linear layer or a table with its adapter.
@@ -74,6 +76,8 @@ pub(crate) struct TargetModule {
     pub(crate) weight: String,
     /// The layout of W in the checkpoint.
     pub(crate) form: Form,
+    /// The routed expert that W belongs to, if any.
+    pub(crate) expert: Option<ExpertId>,
     /// `[rank, in]`.
     pub(crate) a: Slot,
     /// `[out, rank]`.
@@ -81,7 +85,7 @@ pub(crate) struct TargetModule {
 }
 
 impl AdapterMap {
-    /// Lays out adapters for the target modules of `lora`, or for all linear layers of the body if it names none. Fails for a
+    /// Lays out unsharded adapters for the target modules of `lora`, or for all linear layers of the body if it names none. Fails for a
     /// target that matches no linear layer of `model`.
     pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
         let requested = Targets(&lora.targets);
@@ -100,6 +104,7 @@ impl AdapterMap {
                 b: cursor.slot(&[parameter.slot.shape[0], rank]),
                 weight: parameter.name.clone(),
                 form: parameter.form,
+                expert: ExpertId::of(parameter, &layout),
             })
             .collect();
 
@@ -110,7 +115,16 @@ impl AdapterMap {
 
         let tables = AdaptedTable::all(whole, lora, &mut cursor);
         let head = (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
-        Ok(AdapterMap { rank, lora: lora.clone(), whole: whole.clone(), targets, tables, head, count: cursor.0 })
+        Ok(AdapterMap {
+            rank,
+            lora: lora.clone(),
+            whole: whole.clone(),
+            targets,
+            tables,
+            head,
+            count: cursor.0,
+            shard: AdapterShard::whole(cursor.0),
+        })
     }
 
     /// The linear layers and the tables that have an A and a B.

@@ -4,4 +4,6 @@ pub(crate) mod adapted;
 pub(crate) mod adapters;
 pub(crate) mod peft;
 pub(crate) mod peft_export;
+pub(crate) mod reduction;
+pub(crate) mod sharding;
 pub(crate) mod tables;

@@ -358,8 +358,9 @@ impl PeftAdapter {
     }
 
     /// Copies this adapter into the newly initialized `adapters`, whose B are 0. If this adapter has a lower LoRA rank,
-    /// it fills the first rows of A and the first columns of B, and the rest keep their initial values.
-    pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
+    /// it fills the first rows of A and the first columns of B, and the rest keep their initial values. Of the experts, only
+    /// those in the `local` shard of the model are read.
+    pub(crate) fn continue_in(&self, adapters: &Adapters, local: &ParameterMap) -> Result<()> {
         let Adapters { map, flat } = adapters;
         for (table, slot) in map.token_rows() {
             for (token, row) in self.token_rows(&table.weight)? {
@@ -371,7 +372,10 @@ impl PeftAdapter {
         }
 
         let targets: HashMap<&str, _> = map.low_rank_modules().map(|target| (target.weight.as_str(), target)).collect();
-        for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
+        let whole = ParameterMap::new(&map.whole, &ModelShard::WHOLE);
+        let replicated = whole.parameters.iter().filter(|parameter| parameter.stack.is_none());
+        let experts = local.parameters.iter().filter(|parameter| parameter.stack.is_some());
+        for parameter in replicated.chain(experts) {
             let module = parameter.name.strip_suffix(".weight");
             let Some((module, change)) = module.and_then(|module| self.low_rank.get_key_value(module)) else {
                 continue;

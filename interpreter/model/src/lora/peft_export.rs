@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tch::Tensor;
 
 use crate::architecture::SCALAR_HEAD;
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 use crate::io::save::{self, LazyTensor};
 use crate::io::tensor_order::to_stored;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule, linears};
@@ -46,6 +46,10 @@ impl Adapters {
     /// Writes the adapters into `dir`. `base` names their base checkpoint, and `base_format` is its format during training.
     pub fn save(&self, dir: &Path, base: &str, base_format: BaseFormat) -> Result<()> {
         let map = &self.map;
+        if !map.shard.is_whole() {
+            return Err(Fault::internal("saving adapters: this rank holds only a shard of them"));
+        }
+
         let targets = self.map.peft_targets();
         let tensor_name = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
 

@@ -53,6 +53,7 @@ impl AdaptedTable {
                     module: peft_name(table, whole),
                     weight: weight.clone(),
                     form: Form::Plain,
+                    expert: None,
                     a: cursor.slot(&[rank, hidden]),
                     b: cursor.slot(&[vocabulary, rank]),
                 })

@@ -3,12 +3,16 @@
 //! Replicas divide the elements as ZeRO-1 divides the optimizer state, whatever their ZeRO stage is. So each element is written
 //! once, and read by one replica and then all-gathered.
 
+use std::ops::Range;
+
 use rlhf_base::progress;
+use rlhf_comm::Group;
 use tch::Tensor;
 
 use crate::Model;
 use crate::fault::Result;
 use crate::io::rectangle::Rectangle;
+use crate::lora::sharding::Segment;
 use crate::parallel::process_groups::{all_gather_rows, own_rows};
 use crate::parallel::shard_map::{Buffer, Region};
 use crate::parallel::zero::{Storage, ZeroShards, length};
@@ -26,7 +30,7 @@ pub struct OwnedPart<'m> {
 /// Reads a rectangle of a parameter to the host; none for a parameter that is initialized otherwise.
 pub type ReadParameter<'r> = &'r mut dyn FnMut(&Parameter, &Rectangle) -> Result<Option<Tensor>>;
 
-/// The tensor name of a model's flat adapter buffer.
+/// The tensor name of a model's unsharded adapter buffer.
 pub const ADAPTERS: &str = "adapters";
 
 /// The replicas that divide a save among them.
@@ -104,16 +108,22 @@ impl Model {
         counted.map(part).collect()
     }
 
-    /// This rank's part of `values`, a buffer over the adapters.
+    /// This rank's parts of `values`, a buffer over its adapters.
     pub fn owned_adapters(&self, values: &Tensor, replicas: Replicas) -> Vec<OwnedPart<'_>> {
-        let rectangle = match replicas {
-            Replicas::All => self.own_adapters(),
-            Replicas::OnlyThis => Rectangle::whole(&values.size()),
+        let Some(adapters) = self.adapters() else { return vec![] };
+        let shard = &adapters.map.shard;
+
+        let owned = |range: Range<i64>, holders: &dyn Group| match replicas {
+            Replicas::All => shard.segments_in(owned_range(&range, holders)),
+            Replicas::OnlyThis => shard.segments_in(range),
         };
-        if rectangle.area() == 0 {
-            return vec![];
+        let mut segments = Vec::from_iter(owned(0..shard.replicated, &*self.groups.all));
+        if !shard.is_whole() && self.is_primary_of_experts() {
+            segments.extend(owned(shard.experts(), &*self.groups.expert_data));
         }
-        vec![OwnedPart::within(values, rectangle.rows.start, ADAPTERS, rectangle)]
+
+        let part = |Segment { whole, at }| OwnedPart::within(values, at, ADAPTERS, Rectangle::of_vector(whole));
+        segments.into_iter().map(part).collect()
     }
 
     /// Fills `values`, a buffer over the parameters. Collective over the data-parallel group.
@@ -134,23 +144,24 @@ impl Model {
         Ok(())
     }
 
-    /// Fills `values`, a buffer over the adapters. Collective over the mesh.
-    pub fn fill_adapters(&self, values: &Tensor, read: impl FnOnce(&Rectangle) -> Result<Tensor>) -> Result<()> {
-        let rectangle = self.own_adapters();
-        let shard = match rectangle.area() {
-            0 => values.narrow(0, 0, 0),
-            _ => read(&rectangle)?.view(-1).to_kind(values.kind()).to_device(values.device()),
-        };
-        values.shallow_clone().copy_(&all_gather_rows(&*self.groups.all, &shard, values.size()[0]));
-        Ok(())
-    }
+    /// Fills `values`, a buffer over this rank's adapters. `read` returns a range of the unsharded buffer. Collective over the mesh.
+    pub fn fill_adapters(&self, values: &Tensor, read: impl Fn(&Rectangle) -> Result<Tensor>) -> Result<()> {
+        let Some(adapters) = self.adapters() else { return Ok(()) };
+        let shard = &adapters.map.shard;
+        let view = |range: &Range<i64>| values.narrow(0, range.start, length(range));
 
-    /// This rank's range of the adapters. Every rank of the mesh has all of them, so all ranks divide them.
-    fn own_adapters(&self) -> Rectangle {
-        let group = &self.groups.all;
-        let group_rank = group.group_rank() as i64;
-        let count = group.members().len() as i64;
-        Rectangle::of_vector(own_rows(self.trained().size()[0], group_rank, count))
+        let ranges = [(0..shard.replicated, &*self.groups.all), (shard.experts(), &*self.groups.expert_data)];
+        for (range, holders) in ranges.into_iter().filter(|(range, _)| !range.is_empty()) {
+            let owned = owned_range(&range, holders);
+            for Segment { whole, at } in shard.segments_in(owned.clone()) {
+                values.narrow(0, at, length(&whole)).copy_(&read(&Rectangle::of_vector(whole))?.view(-1));
+                progress::advance();
+            }
+            if holders.members().len() > 1 {
+                view(&range).copy_(&all_gather_rows(holders, &view(&owned), length(&range)));
+            }
+        }
+        Ok(())
     }
 
     /// The rectangles of parameters that a replica with these `shards` updates, each with its offset in `buffer`.
@@ -170,4 +181,10 @@ impl Model {
         }
         regions
     }
+}
+
+/// This rank's part of a range of elements that all `holders` have.
+fn owned_range(range: &Range<i64>, holders: &dyn Group) -> Range<i64> {
+    let part = own_rows(length(range), holders.group_rank() as i64, holders.members().len() as i64);
+    range.start + part.start..range.start + part.end
 }

@@ -303,9 +303,8 @@ impl Model {
 
     /// The L2 norm of the reduced gradient of [`Model::trained`] over all shards of the model.
     pub(crate) fn norm(&self, gradient: &Tensor) -> f64 {
-        match self.adapted {
-            // Every rank has all adapters.
-            Some(_) => sum_of_squares(gradient).sqrt(),
+        match self.adapters() {
+            Some(adapters) => self.adapters_squared_norm(&adapters.map.shard, gradient).sqrt(),
             None => self.squared_norm(gradient).sqrt(),
         }
     }
@@ -358,7 +357,7 @@ pub(crate) struct UpdateRange {
 }
 
 /// The sum of squares, accumulated in f64 over chunks.
-fn sum_of_squares(numbers: &Tensor) -> f64 {
+pub(crate) fn sum_of_squares(numbers: &Tensor) -> f64 {
     expect_kernel(variant(numbers).squares(numbers))
 }
 

@@ -297,8 +297,8 @@ impl<'a> WeightCopies<'a> {
                 let name = &self.setup.graph.model(model).name;
                 unknown.insert(match trained_lora(self.setup, model) {
                     Some(lora) => {
-                        let count = AdapterMap::new(config, &self.setup.lora_config(model, lora)?, name)?.count;
-                        self.planner.replicated(count as u64, source, target)?
+                        let map = AdapterMap::new(config, &self.setup.lora_config(model, lora)?, name)?;
+                        self.planner.adapters(&map, source, target)?
                     }
                     None => self.planner.sharded(config, (source, buffer), target)?,
                 })

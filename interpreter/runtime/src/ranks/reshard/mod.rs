@@ -21,7 +21,7 @@ use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
 use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result, unwind_if_lost};
-use crate::model::{Buffer, Config, ShardMap};
+use crate::model::{AdapterMap, Buffer, Config, ShardMap};
 use crate::sizes::SIZES;
 
 /// The settings that all resharding plans of one rank share.
@@ -64,13 +64,9 @@ impl ReshardPlanner {
         self.between(&matrices.held(from, buffer), &matrices.held(to, Buffer::Weights))
     }
 
-    /// Plans the transfer of a buffer of `len` elements that is replicated on both meshes, as LoRA adapters are.
-    pub fn replicated(&self, len: u64, from: &Mesh, to: &Mesh) -> Result<ReshardPlan> {
-        let whole_buffer = reallocate::Tile { matrix: 0, rows: 0..1, columns: 0..len, at: 0, pitch: len };
-        let [sources, targets] = [from, to].map(|mesh| {
-            mesh.ranks().map(|rank| RankShard { rank, tiles: vec![whole_buffer.clone()] }).collect::<Vec<_>>()
-        });
-        self.between(&sources, &targets)
+    /// Plans the resharding of a model's LoRA adapters.
+    pub fn adapters(&self, map: &AdapterMap, from: &Mesh, to: &Mesh) -> Result<ReshardPlan> {
+        self.between(&map.held(from), &map.held(to))
     }
 
     fn between(&self, sources: &[RankShard], targets: &[RankShard]) -> Result<ReshardPlan> {

@@ -125,7 +125,9 @@ fn execute_sends_two_waves_ahead_and_ends_when_its_receiver_leaves() {
         if world.rank() == 0 {
             let planner =
                 ReshardPlanner { rank: 0, device: Device::Cpu, machines: Machines::blocks(2, 2), wave_size: 8 };
-            let plan = planner.replicated(80, &Mesh::default(), &Mesh { first: 1, ..Mesh::default() }).expect("a plan");
+            let row = reallocate::Tile { matrix: 0, rows: 0..1, columns: 0..80, at: 0, pitch: 80 };
+            let [source, target] = [0, 1].map(|rank| RankShard { rank, tiles: vec![row.clone()] });
+            let plan = planner.between(&[source], &[target]).expect("a plan");
             let weights = Tensor::ones([80], (Kind::Float, Device::Cpu));
             assert!(
                 plan.execute(topic, (Some(weights), None), &mut messages)

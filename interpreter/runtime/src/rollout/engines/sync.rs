@@ -240,7 +240,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             return Ok(Ok(()));
         }
 
-        // Every rank has all adapters.
+        // Servers get the adapters of dense models only, and every rank has all of those.
         let folder = self.folder(name, |ranks, folder| {
             let flat = export::finite(name, model.shard.trained().shallow_clone())?;
             let base = &model.setup.job.checkpoints[model.id.0 as usize];

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use rlhf_checkpoint::shard::ShardIndex;
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::model::{
-    AdamW, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ScalarPass, ScalarValues,
+    AdamW, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ModelShard, ScalarPass, ScalarValues,
     ValuedStates, WeightInit,
 };
 use tch::{Kind, Tensor};
@@ -192,6 +193,21 @@ fn lora_allocates_gradients_only_for_adapters() -> Outcome {
     let gradient = model.gradient().ok_or("a gradient")?;
     // The gradients of fused projections are padded.
     assert!(gradient.numel() < 2 * model.trained().numel());
+    Ok(())
+}
+
+#[test]
+fn expert_adapters_are_held_only_for_local_layers_and_experts() -> Outcome {
+    let held = |shard, targets: &[&str]| -> Result<usize, Fault> {
+        let mut model = Model::load_part(&folder("mixtral"), Dtype::F32, &ModelPart { shard, ..ModelPart::whole() })?;
+        model.adapt(&model.config.clone(), &lora(targets), &INIT)?;
+        Ok(model.trained().numel())
+    };
+    let half = ShardIndex { index: 1, count: 2 };
+    let quarter = ModelShard { tp: half, pp: half, ep: 2, ..ModelShard::WHOLE };
+
+    let experts = held(ModelShard::WHOLE, &["w1", "w2", "w3"])?;
+    assert_eq!(held(quarter, &[])?, held(ModelShard::WHOLE, &[])? - experts + experts / 4);
     Ok(())
 }
 
