@@ -168,7 +168,7 @@ pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
 
 /// The layout in which a model's weights are stored: `layout`, without ZeRO where that would shard nothing.
 ///
-/// LoRA adapters are small and always replicated. So for a LoRA model and its frozen reference, only ZeRO-3 has an
+/// ZeRO does not shard LoRA adapters. So for a LoRA model and its frozen reference, only ZeRO-3 has an
 /// effect: it shards the frozen base, unless the base is in NF4.
 pub(crate) fn storage_layout(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
     if graph.lora(model).is_some_and(|lora| layout.zero < 3 || lora.base == Base::Nf4) {

@@ -215,6 +215,7 @@ fn needed_memory(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
         need.gradients += count * peak.gradients;
         need.optimizer += count * peak.optimizer;
         need.activations += count * peak.activations;
+        need.adapters += count * peak.adapters;
     }
     need
 }
@@ -237,7 +238,8 @@ fn too_large(graph: &Graph, dtype: Dtype, device: &DeviceSpec, need: &Memory, av
         remedies.insert(0, "`--plan auto` (it chooses `recompute` and `micro`)");
     }
     remedies.extend(["a smaller checkpoint", "shorter responses"]);
-    let help = format!("{}; {}", parts.join(" · "), advice::to_need_less(&remedies));
+    let adapters = advice::adapter_clause(need.adapters, need.total());
+    let help = format!("{}{adapters}; {}", parts.join(" · "), advice::to_need_less(&remedies));
     Diagnostic::error(Code::OutOfMemory, span, message).help(help)
 }
 

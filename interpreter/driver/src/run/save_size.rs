@@ -9,7 +9,7 @@ use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::layers::Layer;
 use rlhf_checkpoint::{Config, files};
 use rlhf_lang::graph::{AxisSize, Dtype, Graph, ModelId, Node, NodeKind, Schedule, Transfer};
-use rlhf_plan::estimate::memory;
+use rlhf_plan::estimate::{adapters, memory};
 use rlhf_plan::job::{Job, Keep};
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
@@ -125,7 +125,7 @@ impl SaveSize {
             + tensors * TENSOR_ENTRY
             + layout.ranks() as f64 * BLOCK
             + small_file_bytes;
-        let adapter_parameters = model.lora.as_ref().map(|lora| memory::adapters(shape, lora) as f64);
+        let adapter_parameters = model.lora.as_ref().map(|lora| adapters::parameters(shape, lora) as f64);
         let adapter_folder_bytes =
             adapter_parameters.map(|count| 4.0 * count + tensors * TENSOR_ENTRY + small_file_bytes);
         self.models += folder_bytes + adapter_folder_bytes.unwrap_or(0.0);

@@ -26,6 +26,9 @@ const SCORING: f64 = 0.1;
 const MOVING: f64 = 0.1;
 const RELOADING: f64 = 0.05;
 
+/// The fraction of a device's need from which smaller adapters are worth proposing.
+const LARGE_ADAPTERS: f64 = 0.1;
+
 /// P201, P208, P209, P211, P213 and P216: the checks that need model shapes and devices. `forecast` is the placement's.
 pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
     let advice = Advice::new(calls, placement, forecast);
@@ -102,6 +105,16 @@ pub fn model_remedies(graph: &Graph, dtype: Dtype, device: &DeviceSpec) -> Vec<&
     .into_iter()
     .filter_map(|(applies, remedy)| applies.then_some(remedy))
     .collect()
+}
+
+/// A clause for the help of an out-of-memory error, with the bytes that LoRA `adapters` take of a `total`. Empty without adapters.
+pub fn adapter_clause(adapters: u64, total: u64) -> String {
+    if adapters == 0 {
+        return String::new();
+    }
+    let is_large = adapters as f64 >= LARGE_ADAPTERS * total as f64;
+    let remedy = if is_large { ", and less with a lower `rank:` or with only attention in `targets:`" } else { "" };
+    format!("; adapters take {} of this{remedy}", number::bytes(adapters))
 }
 
 /// Formats remedies as the help of an out-of-memory error.
@@ -402,6 +415,7 @@ fn memory_breakdown(usage: &PeakMemory) -> String {
         ("activations", usage.activations),
     ];
     parts.map(|(what, bytes)| format!("{what} {}", number::bytes(bytes))).join(" · ")
+        + &adapter_clause(usage.adapters, usage.total())
 }
 
 fn rate(number: f64) -> String {

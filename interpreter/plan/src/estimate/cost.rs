@@ -7,6 +7,7 @@
 
 use rlhf_graph::{Base, Dtype, ModelId, NodeKind, Scope};
 
+use crate::estimate::adapters::{AllReduce, RankAdapters};
 use crate::estimate::cluster::{Basis, Cluster, Link};
 use crate::estimate::collectives::ProcessGroup;
 use crate::estimate::memory::{self, F32};
@@ -63,8 +64,8 @@ struct CallCost<'c> {
     shard: Roofline<'c>,
     /// The mesh's first rank.
     first: usize,
-    /// Number of LoRA parameters, if only those are trained.
-    adapters: Option<f64>,
+    /// The LoRA parameters of a rank, if only those are trained.
+    adapters: Option<RankAdapters>,
     base: Base,
 }
 
@@ -86,7 +87,7 @@ impl Costs<'_> {
             cluster: self.cluster,
             shard: Roofline { device: &self.cluster.device, shape, dtype: self.workload.dtype(model), layout },
             first: mesh.first,
-            adapters: lora.map(|lora| memory::adapters(shape, lora) as f64),
+            adapters: lora.map(|lora| RankAdapters::new(shape, lora, &layout)),
             base: graph.lora(model).map_or(Base::Full, |lora| lora.base),
         };
 
@@ -241,8 +242,12 @@ impl CallCost<'_> {
 
         let step = |parameters| self.shard.seconds(Op::Optimizer, PassWork::decoding(parameters, 0.0));
         if let Some(adapters) = self.adapters {
-            let mesh = self.group(1, layout.ranks());
-            return seconds + mesh.all_reduce(F32 as f64 * adapters) + step(adapters);
+            let reduce = |AllReduce { elements, ranks, stride }| {
+                self.group(stride, ranks).all_reduce(F32 as f64 * elements as f64)
+            };
+            return seconds
+                + adapters.all_reduces(layout).map(reduce).sum::<f64>()
+                + step(adapters.parameters() as f64);
         }
 
         // Unless gradients are sharded, the last backward pass overlaps their reduction: under ZeRO-1 a reduce-scatter, else an

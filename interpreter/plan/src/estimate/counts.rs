@@ -12,6 +12,7 @@ use rlhf_graph::{ModelId, ModelKind, NodeKind};
 use serde::Serialize;
 
 use crate::coupling::Coupling;
+use crate::estimate::adapters::{AllReduce, RankAdapters};
 use crate::estimate::memory::{self, F32};
 use crate::estimate::rows::Pace;
 use crate::estimate::simulate::Calls;
@@ -144,7 +145,7 @@ struct Traffic {
     end_bytes: u64,
     /// Additional bytes per update: the gradient of a tied embedding between pipeline stages.
     tied_bytes: u64,
-    /// Bytes of the all-reduce of LoRA's gradients, which replaces all other reductions.
+    /// Bytes of the all-reduces of LoRA's gradients, which replace all other reductions.
     adapter_bytes: Option<u64>,
 }
 
@@ -180,14 +181,15 @@ impl Traffic {
         let last_stage_elements = if shard.is_last() { shape.last_norm + head } else { 0 };
 
         let exchanges_tied_gradient = is_tied && shard.is_first() != shard.is_last();
-        let ranks = layout.ranks() as u64;
+        let sent_bytes = |AllReduce { elements, ranks, .. }| 2 * (ranks as u64 - 1) * elements * F32 / ranks as u64;
         let lora = workload.graph.model(model).lora.as_ref();
         Traffic {
             layers: shard.layers(config).len() as u64,
             layer_bytes: shard.layers(config).map(layer).sum(),
             end_bytes: ring_bytes(first_stage_elements, layout.dp) + ring_bytes(last_stage_elements, layout.dp),
             tied_bytes: if exchanges_tied_gradient { table * F32 } else { 0 },
-            adapter_bytes: lora.map(|lora| 2 * (ranks - 1) * memory::adapters(shape, lora) * F32 / ranks),
+            adapter_bytes: lora
+                .map(|lora| RankAdapters::new(shape, lora, layout).all_reduces(layout).map(sent_bytes).sum()),
         }
     }
 

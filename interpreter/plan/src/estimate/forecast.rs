@@ -123,6 +123,9 @@ pub struct PeakMemory {
     /// The part of `activations` that is in no tensor: the process's own memory, NCCL's buffers and CUDA graphs.
     #[serde(default)]
     pub overhead: u64,
+    /// The part of `weights`, `gradients` and `optimizer` that LoRA adapters take.
+    #[serde(default)]
+    pub adapters: u64,
     /// The name of the largest call.
     pub largest: String,
 }
@@ -216,6 +219,7 @@ impl Forecast {
                 optimizer: range.memory.optimizer,
                 activations: range.memory.activations,
                 overhead: range.overhead,
+                adapters: range.memory.adapters,
                 largest: range.largest.map_or(String::new(), |id| graph.dag.node(id).name.clone()),
             };
             match memory.last_mut() {

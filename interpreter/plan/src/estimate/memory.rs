@@ -7,9 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_checkpoint::targets::{TOKEN_ALIGNMENT, Targets};
-use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
+use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
+use crate::estimate::adapters::{RankAdapters, token_selectors};
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
@@ -28,6 +28,8 @@ pub struct Memory {
     pub optimizer: u64,
     /// The largest call's activations, KV cache and logits, and the process's own memory.
     pub activations: u64,
+    /// The part of the weights, gradients and optimizer state that LoRA adapters take.
+    pub adapters: u64,
 }
 
 impl Memory {
@@ -100,19 +102,20 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
         let layers = if layout.zero == 3 { zero_shard(layers, count - table_count, shape, layout) } else { layers };
         let base = resident(table_count, dtype, Trained::Not).weights.saturating_add(layers);
 
-        let elements = adapters(shape, lora);
+        let held = RankAdapters::new(shape, lora, layout);
         let adapter_memory = match declared.kind {
             ModelKind::Frozen(of) if workload.shapes[of.0 as usize].passes.starts_from_adapter => {
-                adapter_shard(elements, dtype, trained, layout)
+                resident(held.working, dtype, trained)
             }
             ModelKind::Frozen(_) => Memory::default(),
-            _ => lora_memory(elements, dtype, trained, layout),
+            _ => lora_memory(&held, dtype, trained),
         };
         let counted_base = if role == Role::Borrows { 0 } else { base };
         let selectors = resident(token_selectors(shape, lora).div_ceil(layout.tp as u64), dtype, trained);
         return Memory {
             weights: adapter_memory.weights.saturating_add(counted_base).saturating_add(selectors.weights),
             gradients: adapter_memory.gradients.saturating_add(selectors.gradients),
+            adapters: adapter_memory.total(),
             ..adapter_memory
         };
     }
@@ -135,7 +138,7 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
         weights: sharded(unsharded.weights, of_tables.weights, 3),
         gradients: sharded(unsharded.gradients, of_tables.gradients, 2),
         optimizer,
-        activations: 0,
+        ..Memory::default()
     }
 }
 
@@ -159,18 +162,13 @@ pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
     }
 }
 
-/// This device's shard of the LoRA parameters, in the form that passes read, with 50 % padding.
-fn adapter_shard(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
-    resident((elements.saturating_mul(3) / 2).div_ceil(layout.pp as u64), dtype, trained)
-}
-
-/// Memory of LoRA parameters: all of them in f32, and their [`adapter_shard`].
-fn lora_memory(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
-    let master = resident(elements, Dtype::F32, trained);
-    let shard = adapter_shard(elements, dtype, trained, layout);
+/// Memory of a rank's LoRA parameters in f32, and of their working copy.
+fn lora_memory(held: &RankAdapters, dtype: Dtype, trained: Trained) -> Memory {
+    let master = resident(held.parameters(), Dtype::F32, trained);
+    let working = resident(held.working, dtype, trained);
     Memory {
-        weights: master.weights.saturating_add(shard.weights),
-        gradients: master.gradients.saturating_add(shard.gradients),
+        weights: master.weights.saturating_add(working.weights),
+        gradients: master.gradients.saturating_add(working.gradients),
         ..master
     }
 }
@@ -224,7 +222,7 @@ pub(super) fn tables(shape: &ModelShape) -> u64 {
 }
 
 /// Elements of a token's queries, and of its keys.
-fn projections(shape: &ModelShape) -> [u64; 2] {
+pub(super) fn projections(shape: &ModelShape) -> [u64; 2] {
     [shape.heads, shape.kv_heads].map(|heads| heads.saturating_mul(shape.head_dim))
 }
 
@@ -367,56 +365,6 @@ pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u
     pass_bytes(shape, tokens, Head::Scalar, PassKind::Scoring, layout, width)
 }
 
-/// LoRA parameters of a model: rank · (in + out) for each adapted layer. A target name of another family counts as every layer.
-pub fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
-    let [queries, keys] = projections(shape);
-    // Each expert has adapters of its own.
-    let mlps = shape.experts.max(1);
-    let hidden = shape.hidden;
-    let wide = match shape.experts {
-        0 => shape.intermediate,
-        _ => shape.mlps / product(&[3, shape.layers, hidden]).max(1),
-    };
-    let narrow = hidden.saturating_mul(mlps);
-    let layers = [
-        ("q_proj", hidden, queries),
-        ("k_proj", hidden, keys),
-        ("v_proj", hidden, keys),
-        ("o_proj", queries, hidden),
-        ("gate_proj", narrow, wide),
-        ("up_proj", narrow, wide),
-        ("down_proj", wide, narrow),
-    ];
-
-    let is_known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
-    let targets = Targets(&lora.targets);
-    let targets_every_layer = targets.has_all_linear() || !targets.linears().all(is_known);
-    let attention_projections = 4;
-    let widths = layers
-        .iter()
-        .take(if shape.passes.has_frozen_experts { attention_projections } else { layers.len() })
-        .filter(|(name, ..)| targets_every_layer || lora.targets.iter().any(|t| t.ends_with(name)))
-        .fold(0u64, |sum, (_, input, output)| sum.saturating_add(*input).saturating_add(*output));
-
-    let [low_rank_tables, other_tables] = table_counts(shape, lora);
-    product(&[widths, lora.rank as u64, shape.layers])
-        .saturating_add(product(&[low_rank_tables, lora.rank as u64, shape.vocab + hidden]))
-        .saturating_add(product(&[other_tables, lora.tokens.len() as u64, hidden]))
-}
-
-/// Of the embedding and an untied head, the number that are LoRA targets, and the number of the others.
-fn table_counts(shape: &ModelShape, lora: &Lora) -> [u64; 2] {
-    let tables: u64 = if shape.tied { 1 } else { 2 };
-    let targets = tables.min(Targets(&lora.targets).tables().len() as u64);
-    [targets, tables - targets]
-}
-
-/// Elements of the one-hot matrices by which passes add the rows of trained tokens.
-fn token_selectors(shape: &ModelShape, lora: &Lora) -> u64 {
-    let [_, tables] = table_counts(shape, lora);
-    product(&[tables, shape.vocab, lora.tokens.len().next_multiple_of(TOKEN_ALIGNMENT) as u64])
-}
-
 /// The way a model's weights are updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trained {
@@ -450,7 +398,7 @@ fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
         weights: parameters.saturating_mul(element_size(dtype)),
         gradients: parameters.saturating_mul(gradient),
         optimizer: parameters.saturating_mul(optimizer),
-        activations: 0,
+        ..Memory::default()
     }
 }
 
@@ -589,8 +537,9 @@ pub(super) fn product(factors: &[u64]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::estimate::adapters::parameters as adapters;
     use crate::shape::PassShape;
-    use rlhf_graph::Per;
+    use rlhf_graph::{Lora, Per};
 
     const SMALL: ModelShape = ModelShape {
         layers: 3,
@@ -664,7 +613,11 @@ mod tests {
         assert_eq!(adapters(&untied, &with_token(&["all-linear", "lm_head"])), all + head + 8);
         assert_eq!(adapters(&ModelShape { tied: true, ..SMALL }, &lora(&["lm_head", "embed_tokens"])), head);
 
-        let held = lora_memory(10, Dtype::Bf16, Trained::By(Moments::Bytes), &Layout::default());
+        let held = lora_memory(
+            &RankAdapters { replicated: 4, experts: 6, working: 15 },
+            Dtype::Bf16,
+            Trained::By(Moments::Bytes),
+        );
         assert_eq!((held.weights, held.gradients, held.optimizer), (40 + 30, 40 + 60, 20));
     }
 

@@ -1,5 +1,6 @@
 //! The cost model for time and memory, and the search for the best plan. Nothing here decides what a rank executes.
 
+pub mod adapters;
 pub mod advice;
 pub mod cluster;
 mod collectives;

@@ -3,6 +3,7 @@
 use rlhf_graph::Transfer;
 use serde::{Deserialize, Serialize};
 
+use super::adapters;
 use super::collectives::ProcessGroup;
 use super::memory::{self, F32};
 use super::simulate::{Call, Calls};
@@ -54,7 +55,7 @@ impl WeightSyncForecast {
             (bytes, bytes as f64 / device.disk / machines as f64, bytes as f64 / device.disk)
         };
         let (bytes, write_seconds, load_seconds) = match (engine.transfer, lora) {
-            (Transfer::Disk, Some(lora)) if adapters_suffice => by_disk(F32 * memory::adapters(shape, lora), 1),
+            (Transfer::Disk, Some(lora)) if adapters_suffice => by_disk(F32 * adapters::parameters(shape, lora), 1),
             (Transfer::Disk, _) => by_disk(weights, ranks.div_ceil(cluster.devices)),
             (Transfer::Nccl, _) => {
                 let gathering = ProcessGroup::new(cluster, mesh.first, 1, ranks).all_reduce(weights as f64);

@@ -95,8 +95,7 @@ fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<
                     ep,
                     cp,
                     sp: tp > 1 && !samples,
-                    // Training with replicas starts from ZeRO-1, except with LoRA, where every rank updates all
-                    // adapters.
+                    // Training with replicas starts from ZeRO-1, except with LoRA, whose adapters ZeRO does not shard.
                     zero: u8::from(call.trains() && dp > 1 && graph.model(model).lora.is_none()),
                     ..Layout::of(dp, tp, pp)
                 };

@@ -373,6 +373,9 @@ impl Calls<'_> {
         let offload = if is_host { None } else { copy.mesh.layout.offload };
         if offload.is_some() {
             offloaded.optimizer = std::mem::take(&mut memory.optimizer);
+            // Under LoRA all optimizer state is the adapters'.
+            offloaded.adapters = memory.adapters.min(offloaded.optimizer);
+            memory.adapters -= offloaded.adapters;
         }
         if offload == Some(Offload::Host) && !memory::has_frozen_base(&self.costs.workload, copy.model) {
             offloaded.weights = std::mem::take(&mut memory.weights);
@@ -523,6 +526,7 @@ fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
         memory.weights += copy.memory.weights;
         memory.gradients += copy.memory.gradients;
         memory.optimizer += copy.memory.optimizer;
+        memory.adapters += copy.memory.adapters;
         offloaded += copy.offloaded.total();
     }
     RangeMemory { devices, memory, overhead: 0, startup: 0, offloaded, largest: None }
@@ -538,6 +542,7 @@ impl RangeMemory {
         {
             self.memory.weights += need.reloaded.weights;
             self.memory.optimizer += need.reloaded.optimizer;
+            self.memory.adapters += need.reloaded.adapters;
             self.memory.activations = activations;
             self.largest = Some(need.call);
         }

@@ -5,9 +5,9 @@ use rlhf_graph::{ModelId, NodeId};
 use super::{Call, Calls};
 use crate::estimate::cluster::Cluster;
 use crate::estimate::memory::{self, F32};
-use crate::estimate::overhead;
 use crate::estimate::reallocation_memory::Peers;
-use crate::layout::{Layout, Mesh};
+use crate::estimate::{adapters, overhead};
+use crate::layout::Mesh;
 use crate::waves::{CPU_WAVE, GPU_WAVE};
 
 /// A transfer of parameters between two meshes.
@@ -39,9 +39,9 @@ impl Calls<'_> {
             return Resharding { from: *from, to: *to, parameters: shape.parameters(), width };
         };
 
-        // Only LoRA adapters are transferred, and they are replicated on every rank.
-        let whole = |mesh: &Mesh| Mesh { layout: Layout::of(mesh.layout.ranks(), 1, 1), ..*mesh };
-        Resharding { from: whole(from), to: whole(to), parameters: memory::adapters(shape, lora), width: F32 }
+        // Only LoRA adapters are transferred.
+        let holders = |mesh: &Mesh| Mesh { layout: adapters::sharding(shape, lora, &mesh.layout), ..*mesh };
+        Resharding { from: holders(from), to: holders(to), parameters: adapters::parameters(shape, lora), width: F32 }
     }
 
     /// The reshardings for `calls`, which include those of evaluations. `meshes` are those of the step.

@@ -98,7 +98,17 @@ fn span(
 
 fn peak_memory(first: usize, count: usize, gigabytes: [f64; 4], largest: &str) -> PeakMemory {
     let [weights, gradients, optimizer, activations] = gigabytes.map(|g| (g * 1e9) as u64);
-    PeakMemory { overhead: 0, first, count, weights, gradients, optimizer, activations, largest: largest.into() }
+    PeakMemory {
+        overhead: 0,
+        adapters: 0,
+        first,
+        count,
+        weights,
+        gradients,
+        optimizer,
+        activations,
+        largest: largest.into(),
+    }
 }
 
 fn forecast(cluster: &str, (nodes, devices): (usize, usize), seconds: f64, spans: Vec<Interval>) -> Forecast {
