@@ -125,6 +125,15 @@ JOBS = {
         gpus=2,
         mean_length=1000,
     ),
+    "moe-lora": made_up(
+        PROGRAMS / "lora.rlhf",
+        {"base": "Qwen3-30B-A3B"},
+        "4 layers of Qwen3-30B-A3B with LoRA of rank 64, GRPO, 8 × 8 responses of up to 512 tokens, tp 2, ep 2",
+        params={"rank": "64", "batch": "8", "limit": "512"},
+        flags=("--layout", "t2e2"),
+        layers=4,
+        gpus=2,
+    ),
     "dapo-deltanet": made_up(
         ALGORITHMS / "dapo.rlhf",
         {"base": "Qwen3.5-9B"},
@@ -283,5 +292,13 @@ JOBS = {
         params={"batch": "512", "group": "16", "limit": "8192", "updates": "16"},
         nodes=4,
         mean_length=8000,
+    ),
+    "lora-397b": large(
+        PROGRAMS / "lora.rlhf",
+        {"base": "Qwen3.5-397B-A17B"},
+        "Qwen3.5-397B-A17B with LoRA of rank 32, GRPO, 64 × 4 responses of up to 768 tokens",
+        params={"rank": "32", "batch": "64", "group": "4", "limit": "768"},
+        nodes=32,
+        mean_length=600,
     ),
 }
