@@ -55,6 +55,8 @@ long_journeys() { tests/journeys/run "$rlhf" --encodings 0..12 --cells 0..24 --t
 long_adapters() {
     "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all
     "$RLHF_PYTHON" tests/reference/table_adapters.py "$rlhf" "$fixtures" --all
+    ensure_long
+    "$RLHF_LONG_PYTHON" tests/reference/foreign_adapters.py "$rlhf" "$fixtures"
 }
 long_launchers() { tests/launch/run "$rlhf"; }
 long_gguf() { tests/gguf/run "$rlhf"; }

@@ -254,7 +254,7 @@ class Runs(Scene):
         steps = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
         self.assertEqual([step["answer_tokens"] for step in steps], [3, 3, 3])
 
-    def test_default_learning_rate_depends_on_the_model_width(self):
+    def test_default_learning_rate_depends_on_the_model_settings(self):
         config = json.loads(Path("model/config.json").read_text())
         Path("model/config.json").write_text(json.dumps(config | {"hidden_size": 4096}))
         self.assertRegex(command("run", "grpo", "base=./model", "--help")[1], r"lr +float in 0..1 = 1e-6")

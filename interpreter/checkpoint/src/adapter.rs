@@ -5,6 +5,9 @@
 //! The *factors* are LoRA's matrices A and B. A *table* is a matrix with one row per token: the embedding or the LM
 //! head.
 
+pub mod contents;
+mod validation;
+
 use std::path::Path;
 
 use regex::Regex;
@@ -69,6 +72,9 @@ pub struct Training {
 
 /// The module that holds a layer's stacked experts in transformers 5.
 pub const EXPERTS: &str = "mlp.experts";
+
+/// The head's module in transformers 5, also where checkpoints have another name for it.
+pub const LM_HEAD: &str = "lm_head";
 
 /// The router of a layer in transformers 5.
 pub const ROUTER: &str = "mlp.gate";

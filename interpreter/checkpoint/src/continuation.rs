@@ -1,24 +1,20 @@
 //! Decides whether a model's `lora:` can continue training its checkpoint's adapter, for both `rlhf check` and the ranks.
 //!
 //! An adapter is continued if the new `lora:` can represent it exactly: the rank is large enough, and every adapted
-//! module is a target. Otherwise it is merged into the base.
+//! module is a target. Otherwise it is merged into the base. The factors of a vision tower do not count: they stay frozen,
+//! and the saved adapter repeats them.
 //!
 //! *Factors* are LoRA's matrices A and B. A *table* is the embedding or the LM head; an adapter trains either factors
 //! for it, or the *rows* of a few tokens.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
-
-use serde_json::Value;
 
 use crate::adapter::{Adapter, AdapterInit, EXPERTS, PREFIX, ROUTER, STACKED, TOKEN_ROWS};
 use crate::architecture::SCALAR_HEAD;
 use crate::composite::COMPOSITES;
 use crate::families::FAMILIES;
 use crate::targets::{Table, Targets};
-use crate::{Error, Result, files};
+use crate::{Result, header};
 
 /// The initialisation of a model with `lora:` from an existing adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,12 +67,14 @@ impl Continuation {
 
         let mut max_rank = 0;
         let mut non_target = None;
-        for (name, tensor) in header(&dir.join(files::ADAPTER_WEIGHTS))? {
+        for (name, tensor) in header::of_adapter(dir)? {
             let name = name.strip_prefix(PREFIX).unwrap_or(&name);
             let is_scalar_head = name.split('.').any(|part| part == SCALAR_HEAD) && !name.contains(".lora_");
+            let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));
             let is_outside_decoder = COMPOSITES.iter().any(|class| class.is_other(name));
+            let is_tower_factor = is_outside_decoder && factor.is_some() && name.ends_with(".weight");
             let is_continued_rows = name.ends_with(TOKEN_ROWS) && continues_rows;
-            if name == "__metadata__" || is_scalar_head || is_outside_decoder || is_continued_rows {
+            if is_scalar_head || is_tower_factor || is_continued_rows {
                 continue;
             }
 
@@ -93,9 +91,8 @@ impl Continuation {
             }
 
             // Any other tensor must be a factor of a linear layer within a decoder layer.
-            let is_matrix = tensor["shape"].as_array().is_some_and(|shape| shape.len() == 2);
+            let is_matrix = tensor.shape.len() == 2;
             let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
-            let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));
             let module = match factor {
                 Some((module, _)) if is_matrix && is_in_layer => module,
                 _ => return merge_because(format!("holds `{name}`")),
@@ -164,26 +161,4 @@ fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
         }
     }
     spellings
-}
-
-/// Reads a safetensors header: the entries by tensor name.
-fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
-    if !path.is_file() {
-        let error = Error::new(format!("no adapter weights `{}`", path.display()));
-        return Err(error.help("save the adapter again as safetensors"));
-    }
-
-    let read = || -> std::io::Result<_> {
-        let mut file = File::open(path)?;
-        let mut length = [0; 8];
-        file.read_exact(&mut length)?;
-
-        let mut bytes = vec![];
-        file.take(u64::from_le_bytes(length).min(files::MAX_HEADER_BYTES)).read_to_end(&mut bytes)?;
-        Ok(serde_json::from_slice(&bytes)?)
-    };
-    read().map_err(|e| {
-        let error = Error::new(format!("`{}` is not a safetensors file: {e}", path.display()));
-        error.help("copy or download the file again")
-    })
 }

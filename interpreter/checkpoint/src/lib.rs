@@ -5,6 +5,7 @@
 
 pub mod adapter;
 pub mod architecture;
+pub mod bitsandbytes;
 pub mod composite;
 pub mod config;
 pub mod continuation;
@@ -16,8 +17,10 @@ mod fields;
 pub mod files;
 pub mod generation;
 mod granite;
+pub mod header;
 pub mod layers;
 pub mod names;
+pub mod parameters;
 pub mod quantization;
 pub mod rope;
 pub mod routing;

@@ -1,4 +1,4 @@
-//! The `quantization_config` of a checkpoint: FP8 and MXFP4 weights are dequantized on loading, other formats are refused.
+//! The `quantization_config` of a checkpoint: FP8, MXFP4 and NF4 weights are dequantized on loading, other formats are refused.
 
 use std::path::Path;
 
@@ -23,6 +23,8 @@ pub enum Quantization {
     },
     /// E2M1 values with an E8M0 scale per 32 inputs, as in gpt-oss.
     Mxfp4,
+    /// 4-bit NormalFloat in the files of [bitsandbytes](crate::bitsandbytes).
+    Nf4,
 }
 
 impl Quantization {
@@ -43,6 +45,7 @@ impl Quantization {
 fn of_method(config: Fields) -> Result<Quantization> {
     let block = match config.text("quant_method")? {
         Some("mxfp4") => return Ok(Quantization::Mxfp4),
+        Some("bitsandbytes") => return bitsandbytes(config),
         Some("fp8") => {
             expect(config, "fmt", "e4m3".into())?;
             expect(config, "expert_dtype", "fp8".into())?;
@@ -54,6 +57,15 @@ fn of_method(config: Fields) -> Result<Quantization> {
     };
     let block = block.unwrap_or(DEFAULT_BLOCK);
     Ok(Quantization::Fp8 { block })
+}
+
+fn bitsandbytes(config: Fields) -> Result<Quantization> {
+    let is_4_bit = config.bool_or("load_in_4bit", config.bool_or("_load_in_4bit", false)?)?;
+    let format = if is_4_bit { config.text("bnb_4bit_quant_type")?.unwrap_or("fp4") } else { "int8" };
+    match format {
+        "nf4" => Ok(Quantization::Nf4),
+        _ => Err(unsupported(&format!("bitsandbytes in {format}"))),
+    }
 }
 
 /// Checks that all weights are FP8, and returns their block size where they have one.
@@ -110,5 +122,5 @@ fn expect(config: Fields, key: &str, supported: Value) -> Result<()> {
 
 fn unsupported(what: &str) -> Error {
     Error::new(format!("{what} is not supported"))
-        .help("use the model's bf16, FP8 or MXFP4 checkpoint; `bits: 4` in `lora:` quantizes it for training")
+        .help("use the model's bf16, FP8, MXFP4 or NF4 checkpoint; `bits: 4` in `lora:` quantizes it for training")
 }

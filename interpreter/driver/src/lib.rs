@@ -21,7 +21,7 @@ mod guessed_secrets;
 pub mod hardware;
 #[doc(hidden)]
 pub mod launch;
-mod model_width;
+mod model_settings;
 #[doc(hidden)]
 pub mod params;
 #[doc(hidden)]

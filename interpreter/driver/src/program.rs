@@ -12,7 +12,7 @@ use rlhf_plan::job::PROGRAM;
 
 use crate::params::{Origin, Params};
 use crate::{Error, Result};
-use crate::{model_width, replaced, shipped_data, task_files};
+use crate::{model_settings, replaced, shipped_data, task_files};
 
 /// Names of params with the values that override their defaults, written as on a command line.
 pub type Overrides = Vec<(String, String)>;
@@ -151,7 +151,7 @@ impl Program {
     ///
     /// Some overrides can only be completed once the program's declarations are known, so this compiles up to three
     /// times: with the params as given, with the path of the task resolved, and with the paths of replaced sources and
-    /// the model's width.
+    /// the settings that follow from the models.
     #[doc(hidden)]
     pub fn compile(&self) -> Compiled {
         let load = |path: &str| self.imported_text(path);
@@ -169,7 +169,7 @@ impl Program {
             && let Some(graph) = &compiled.graph
         {
             let mut resolved = replaced::resolved_overrides(self, &compiled, graph, overrides.clone());
-            resolved.extend(model_width::setting(graph, &self.folder));
+            resolved.extend(model_settings::overrides(graph, &self.folder));
             if resolved != overrides {
                 compiled = compile(&resolved);
             }

@@ -17,7 +17,7 @@ pub fn is_adapter(dir: &Path) -> bool {
 /// working directory. Fails for an unsupported adapter type.
 pub fn base(dir: &Path) -> Result<String> {
     let base_name = Adapter::load(dir)?.base.ok_or_else(|| {
-        let error = Error::new("it has no `base_model_name_or_path`");
+        let error = Error::new("the adapter has no `base_model_name_or_path`");
         error.help("that key in its adapter_config.json must name the base checkpoint")
     })?;
     let relative_to_adapter = dir.join(&base_name);

@@ -181,6 +181,16 @@ pub fn adapter(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     adapter::is_adapter(&path).then_some(path)
 }
 
+/// Returns the name of the checkpoint under the adapter in `dir`.
+pub fn adapter_base(dir: &Path, folder: &Path) -> Result<String, Error> {
+    let base = adapter::base(dir)?;
+    if adapter(&base, folder).is_some() {
+        let error = Error::new(format!("the base `{base}` is an adapter as well"));
+        return Err(error.help("merge that one into its base first"));
+    }
+    Ok(base)
+}
+
 /// Resolves an adapter's base model.
 fn resolve_base(
     path: &Path,
@@ -197,11 +207,7 @@ fn resolve_base(
         Box::new(diagnostic)
     };
 
-    let base = adapter::base(path).map_err(unusable)?;
-    if adapter(&base, folder).is_some() {
-        let error = Error::new(format!("`{base}` is an adapter as well"));
-        return Err(unusable(error.help("merge that one into its base first")));
-    }
+    let base = adapter_base(path, folder).map_err(unusable)?;
     resolve(&base, span, folder, parts, observer)
 }
 

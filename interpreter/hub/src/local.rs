@@ -6,7 +6,7 @@ use rlhf_base::files;
 
 use super::repo_id::{RepoId, RepoKind};
 use super::settings::Settings;
-use super::{adapter, cached_snapshot, is_path};
+use super::{adapter, adapter_base, cached_snapshot, is_path};
 
 /// Finds the folder of a checkpoint whose tokenizer is local; its weights may be missing.
 pub fn local_tokenizer(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
@@ -15,7 +15,9 @@ pub fn local_tokenizer(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
 
 /// Finds the folder of a checkpoint whose configuration is local, which gives its size.
 pub fn local_config(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
-    folder_with_file(checkpoint, folder, "config.json")
+    // Some tools leave a `config.json` beside an adapter, but a run reads that of the base.
+    let base = adapter(checkpoint, folder).and_then(|dir| adapter_base(&dir, folder).ok());
+    base.as_deref().into_iter().chain([checkpoint]).find_map(|name| folder_with_file(name, folder, "config.json"))
 }
 
 /// The name under which another program loads a checkpoint, or an adapter's base: an absolute path, or a hub id.
@@ -43,6 +45,6 @@ fn folder_with_file(checkpoint: &str, folder: &Path, file: &str) -> Option<PathB
     if !adapter::is_adapter(&directory) {
         return None;
     }
-    let base = adapter::base(&directory).ok().filter(|base| adapter(base, folder).is_none())?;
+    let base = adapter_base(&directory, folder).ok()?;
     folder_with_file(&base, folder, file)
 }

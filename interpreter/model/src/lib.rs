@@ -25,6 +25,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_comm::World;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
@@ -46,6 +47,7 @@ pub use io::rectangle::Rectangle;
 pub use io::save::{LazyTensor, write_tensors};
 pub use io::weight_files::WeightFiles;
 pub use lora::adapters::{AdapterMap, Adapters, BaseFormat, LoraConfig};
+pub use lora::base::AdapterBase;
 pub use ops::lm_head::TokenScores;
 pub use ops::router::RouterStats;
 pub use optim::adamw::{AdamW, MomentFormat};
@@ -124,6 +126,8 @@ pub struct ModelPart {
     pub device: Device,
     /// Storage of the layers' matrices.
     pub base: BaseFormat,
+    /// The exceptions to `base`. Loading a checkpoint sets them.
+    pub dense_matrices: Arc<DenseMatrices>,
     pub rounding: Rounding,
     /// Whether the residual stream is in f32 at least. Its gradient stays in the model's dtype.
     pub f32_residual: bool,
@@ -139,6 +143,7 @@ impl ModelPart {
             groups: ProcessGroups::alone(),
             device: Device::Cpu,
             base: BaseFormat::Full,
+            dense_matrices: Arc::default(),
             rounding: Rounding::default(),
             f32_residual: false,
             tower: None,
@@ -155,6 +160,7 @@ impl ModelPart {
             groups,
             device,
             base: BaseFormat::Full,
+            dense_matrices: Arc::default(),
             rounding: Rounding::default(),
             f32_residual: false,
             tower: None,
@@ -241,7 +247,7 @@ impl Model {
             Fault { kind: FaultKind::OutOfMemory { detail: message.clone() }, ..Fault::new(message) }
         })?;
         rlhf_kernels::storage::prefer_huge_pages(&flat);
-        let compact_layers = CompactLayers::blank(&layout, part.base, (dtype.kind(), part.device)).map(Rc::new);
+        let compact_layers = CompactLayers::blank(&layout, part, dtype.kind()).map(Rc::new);
 
         let model = Model {
             decoding: Arc::default(),

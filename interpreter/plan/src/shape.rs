@@ -60,6 +60,8 @@ pub struct PassShape {
     pub f32_residual: bool,
     /// Whether its checkpoint is an adapter, whose terms a frozen copy holds beside the shared base.
     pub starts_from_adapter: bool,
+    /// Parameters that stay dense under `bits: 4`, since their checkpoint says so: outside the routed experts, and within them.
+    pub dense_parameters: [u64; 2],
     /// Whether LoRA leaves its experts without adapters.
     pub has_frozen_experts: bool,
     /// Whether inference servers get its LoRA adapters rather than merged weights.
@@ -255,6 +257,7 @@ impl ModelShape {
                 has_balance_loss: config.balance().is_some(),
                 f32_residual: false,
                 starts_from_adapter: false,
+                dense_parameters: [0; 2],
                 servers_read_adapters: crate::weight_sync::servers_read_adapters(config),
                 has_frozen_experts: totals.has_bare_linears,
                 chosen_experts: routing.map_or(0, |routing| routing.top_k as u64),

@@ -102,7 +102,7 @@ fn run_length_defaults_to_one_epoch_of_custom_data() {
 }
 
 #[test]
-fn default_learning_rate_depends_on_lora_and_model_width() {
+fn default_learning_rate_depends_on_lora_and_model_settings() {
     assert_eq!(setting("sft", &["lora=16"], "lr"), 2e-4);
     assert_eq!(setting("grpo", &["hidden_size=4096"], "lr"), 1e-6);
 }

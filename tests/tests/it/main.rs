@@ -13,6 +13,7 @@ mod counts;
 mod data_forms;
 mod doctor;
 mod eval_command;
+mod foreign_adapters;
 mod function_examples;
 mod gated_delta;
 mod gpu;

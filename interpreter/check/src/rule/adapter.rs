@@ -1,4 +1,4 @@
-//! Checks of a model with `lora:`.
+//! Checks of a model with `lora:`, or with an adapter as its checkpoint.
 //!
 //! If its checkpoint is itself an adapter, the hint D330 says whether training continues that adapter, or merges it
 //! into the base and starts a new one. The `targets:` and `tokens:` must also exist in the model.
@@ -6,9 +6,10 @@
 use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
+use rlhf_checkpoint::adapter::contents::AdapterContents;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::targets::{Targets, token_id};
-use rlhf_checkpoint::{Config, HeadKind};
+use rlhf_checkpoint::{Config, HeadKind, bitsandbytes};
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Base, Init, Model, ModelKind};
 use rlhf_lang::source::Span;
@@ -29,7 +30,13 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
     let (message, help) = match Continuation::of(&dir, lora.rank, &lora.targets) {
         Err(error) => return Some(unloadable::diagnostic(error, span)),
         Ok(Continuation::Continued) => {
+            let is_stored_in_nf4 =
+                hub::local_config(checkpoint, folder).is_some_and(|base| bitsandbytes::is_nf4(&base));
             let base = match (Adapter::load(&dir).ok()?.is_on_nf4(), lora.base) {
+                (_, Base::Full) if is_stored_in_nf4 => {
+                    "; `bits: 4` keeps its NF4 base in less memory, with the same weights"
+                }
+                (_, Base::Nf4) if is_stored_in_nf4 => "",
                 (true, Base::Full) => "; its base is quantized to NF4, as in its training",
                 (false, Base::Nf4) => {
                     "; `bits: 4` quantizes its base, which changes its outputs unless it was trained that way"
@@ -55,11 +62,19 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
     Some(Diagnostic::hint(Code::AdapterAsStart, span, message).help(help))
 }
 
+/// Fails if the model's checkpoint is an adapter whose tensors do not fit its base, which is in `base_dir`.
+pub fn check_tensors(model: &Model, base_dir: &Path, config: &Config, folder: &Path) -> rlhf_checkpoint::Result<()> {
+    let Some(dir) = model.kind.checkpoint().and_then(|name| hub::adapter(name, folder)) else { return Ok(()) };
+    let contents = AdapterContents::open(&dir, config)?;
+    contents.check_base(base_dir, config)?;
+    contents.check_head(config, head(model))
+}
+
 /// Fails for `targets:` or `tokens:` that the model does not have.
 pub fn check_options(model: &Model, config: &Config, folder: &Path) -> rlhf_checkpoint::Result<()> {
     let Some(lora) = &model.lora else { return Ok(()) };
     let mut config = config.clone();
-    config.head = if matches!(model.kind, ModelKind::Scalar { .. }) { HeadKind::Scalar } else { HeadKind::Language };
+    config.head = head(model);
     Targets(&lora.targets).check(lora.tokens.len(), &config, &model.name)?;
 
     if lora.tokens.is_empty() {
@@ -70,4 +85,8 @@ pub fn check_options(model: &Model, config: &Config, folder: &Path) -> rlhf_chec
     let tokenizer = checkpoint.and_then(|name| Tokenizer::load(&hub::local_tokenizer(name, folder)?).ok());
     let Some(tokenizer) = tokenizer else { return Ok(()) };
     lora.tokens.iter().try_for_each(|token| token_id(token, tokenizer.id_of(token), &config, &model.name).map(drop))
+}
+
+fn head(model: &Model) -> HeadKind {
+    if matches!(model.kind, ModelKind::Scalar { .. }) { HeadKind::Scalar } else { HeadKind::Language }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::architecture::classification;
+use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_checkpoint::{Config, HeadKind};
 use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::graph::{Graph, Init, Model, ModelKind, Node, NodeKind};
@@ -27,8 +27,9 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
             problem.is_none()
         });
         if is_loadable {
-            diagnostics.extend(check_declaration(model, checkpoint, span, folder));
-            diagnostics.extend(super::adapter::check(model, span, folder));
+            let refusal = check_declaration(model, checkpoint, span, folder)
+                .or_else(|| check_tensors(model, checkpoint, span, folder));
+            diagnostics.extend(refusal.or_else(|| super::adapter::check(model, span, folder)));
         }
     }
 
@@ -66,8 +67,11 @@ fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<D
 }
 
 fn check_loadable(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
-    if let Some(Err(error)) = hub::adapter(checkpoint, folder).map(|dir| Adapter::load(&dir)) {
-        return Some(unloadable::diagnostic(error, span));
+    if let Some(dir) = hub::adapter(checkpoint, folder) {
+        return match hub::adapter_base(&dir, folder) {
+            Ok(base) => check_loadable(&base, span, folder),
+            Err(error) => Some(unloadable::diagnostic(error, span)),
+        };
     }
 
     // An unsupported model is reported before missing files, since supplying the files would not help.
@@ -86,6 +90,15 @@ fn check_loadable(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnos
     // This is only a warning, because another run may write the checkpoint before this one starts.
     missing.level = Level::Warning;
     Some(missing)
+}
+
+/// The error for an NF4 checkpoint whose scales do not fit its codes, or for an adapter that does not fit its base.
+fn check_tensors(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    let dir = hub::local_config(checkpoint, folder).filter(|_| model.init == Init::Checkpoint)?;
+    let config = Config::load(&dir).ok()?;
+    let outcome =
+        DenseMatrices::of(&dir, &config).and_then(|_| super::adapter::check_tensors(model, &dir, &config, folder));
+    Some(unloadable::diagnostic(outcome.err()?, span))
 }
 
 /// The error for a model that asks for a part that its checkpoint does not have.

@@ -56,7 +56,8 @@ fn quantization_rejects_other_formats_by_name() {
     let group = |size| json!({ "weights": { "type": "float", "block_structure": [size, size] } });
     let cases = [
         (json!({ "quant_method": "awq" }), "`quant_method` `awq`"),
-        (json!({ "quant_method": "bitsandbytes" }), "`quant_method` `bitsandbytes`"),
+        (json!({ "quant_method": "bitsandbytes" }), "bitsandbytes in int8"),
+        (json!({ "quant_method": "bitsandbytes", "load_in_4bit": true }), "bitsandbytes in fp4"),
         (json!({ "load_in_4bit": true }), "a format without `quant_method`"),
         (json!({ "quant_method": "fp8", "fmt": "e5m2" }), "`fmt` \"e5m2\""),
         (json!({ "quant_method": "fp8", "expert_dtype": "fp4" }), "`expert_dtype` \"fp4\""),

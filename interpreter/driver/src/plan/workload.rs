@@ -4,6 +4,7 @@ use std::path::Path;
 
 use rlhf_check::Scripts;
 use rlhf_checkpoint::Config;
+use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::{Code, Diagnostic, NO_CODE};
@@ -206,6 +207,9 @@ pub fn calls<'g>(graph: &'g Graph, shapes: &'g [ModelShape], data: &'g DataProfi
 pub fn declared_shape(dir: &Path, graph: &Graph, model: &Model, folder: &Path) -> Result<ModelShape> {
     let (shape, config) = read(dir, model.span)?;
     let mut shape = shape.declared(model);
+    let dense = DenseMatrices::of(dir, &config).map_err(|error| hub::unloadable::diagnostic(error, model.span))?;
+    shape.passes.dense_parameters = dense.elements;
+
     // The cost of a vision tower depends on the prompts' images. If the data does not tell, assume one image per
     // prompt.
     shape.passes.tower = config.tower.ok().and_then(|tower| {

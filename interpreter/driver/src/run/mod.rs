@@ -168,7 +168,7 @@ impl PendingRun {
         }
 
         if let Origin::New(program) = &origin {
-            crate::model_width::fetch_config(program, &options.observer);
+            crate::model_settings::fetch_config(program, &options.observer);
         }
         gpus::forget();
 

@@ -26,7 +26,7 @@ use crate::{Error, Program, Result, SharedObserver};
 
 /// Downloads the hub's models and datasets that a program names, so that it can run offline.
 pub fn download_inputs(program: &Program, observer: &SharedObserver) -> Result<()> {
-    crate::model_width::fetch_config(program, observer);
+    crate::model_settings::fetch_config(program, observer);
     let (mut graph, sources) = program.compile_graph("there is nothing to download")?;
     checkpoints(&graph, &program.folder, None, observer)
         .and_then(|_| datasets(&mut graph, &program.folder, observer))

@@ -4,12 +4,14 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use rlhf_checkpoint::files;
+use rlhf_checkpoint::bitsandbytes::QuantState;
 use rlhf_checkpoint::quantization::Quantization;
+use rlhf_checkpoint::{files, header};
 use safetensors::tensor::Dtype as Stored;
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};
+use crate::io::bitsandbytes::Nf4Dequantizer;
 use crate::io::dequantize::Dequantizer;
 use crate::io::rectangle::Rectangle;
 use crate::io::tensor_file::{RawTensor, SafetensorsFile};
@@ -37,11 +39,20 @@ pub struct CheckpointTensor {
     pub name: String,
     /// The elements, or the codes of a quantized tensor.
     pub raw: RawTensor,
-    dequantizer: Option<Dequantizer>,
+    encoding: Encoding,
+}
+
+/// The way from a tensor's stored bytes to its elements.
+#[derive(Clone)]
+enum Encoding {
+    Plain,
+    /// FP8 or MXFP4.
+    BlockFloat(Dequantizer),
+    Nf4(Nf4Dequantizer),
 }
 
 impl CheckpointTensor {
-    /// Lists the tensors of the checkpoint in `dir`, by file and then by name. Reads only headers.
+    /// Lists the tensors of the checkpoint in `dir`, by file and then by name. Reads no weights.
     pub(crate) fn list(dir: &Path) -> Result<Vec<CheckpointTensor>> {
         let mut raw_tensors = vec![];
         for path in weight_paths(dir)? {
@@ -51,6 +62,10 @@ impl CheckpointTensor {
         if let Some(Quantization::Fp8 { .. }) = quantization {
             raw_tensors.retain(|raw| !UNUSED.iter().any(|suffix| raw.name.ends_with(suffix)));
         }
+        let nf4_states = match quantization {
+            Some(Quantization::Nf4) => QuantState::all(&header::of_checkpoint(dir)?.unwrap_or_default())?,
+            _ => Default::default(),
+        };
 
         // Scales may be in another file than their codes.
         let by_name: HashMap<&str, _> = raw_tensors.iter().map(|raw| (&*raw.name, raw)).collect();
@@ -68,19 +83,23 @@ impl CheckpointTensor {
         let mut tensors = vec![];
         for raw in &raw_tensors {
             let packed = raw.name.strip_suffix("_blocks");
-            let (name, dequantizer) = match (quantization, raw.dtype(), packed) {
+            let (name, encoding) = match (quantization, raw.dtype(), packed) {
                 (Some(Quantization::Fp8 { block }), Stored::F8_E4M3, _) => {
                     // `_scale_inv` is a multiplier like `_scale`, despite its name.
                     let scales = scales(raw, &raw.name, &["_scale_inv", "_scale"])?;
-                    (&*raw.name, Some(Dequantizer::fp8(raw, scales, block)?))
+                    (&*raw.name, Encoding::BlockFloat(Dequantizer::fp8(raw, scales, block)?))
                 }
                 (Some(Quantization::Mxfp4), Stored::U8, Some(name)) => {
                     let scales = scales(raw, name, &["_scales"])?;
-                    (name, Some(Dequantizer::mxfp4(raw, scales)?))
+                    (name, Encoding::BlockFloat(Dequantizer::mxfp4(raw, scales)?))
                 }
-                _ => (&*raw.name, None),
+                (Some(Quantization::Nf4), ..) if nf4_states.contains_key(&raw.name) => {
+                    let find = |suffix: &str| scales(raw, &raw.name, &[suffix]);
+                    (&*raw.name, Encoding::Nf4(Nf4Dequantizer::new(nf4_states[&raw.name], find)?))
+                }
+                _ => (&*raw.name, Encoding::Plain),
             };
-            tensors.push(CheckpointTensor { name: name.into(), raw: raw.clone(), dequantizer });
+            tensors.push(CheckpointTensor { name: name.into(), raw: raw.clone(), encoding });
         }
 
         tensors.retain(|tensor| !scale_names.contains(&tensor.name));
@@ -88,35 +107,37 @@ impl CheckpointTensor {
     }
 
     pub(crate) fn shape(&self) -> Vec<i64> {
-        let dequantized = self.dequantizer.as_ref().map(|d| d.shape.clone());
-        dequantized.unwrap_or_else(|| self.raw.shape())
+        match &self.encoding {
+            Encoding::Plain => self.raw.shape(),
+            Encoding::BlockFloat(dequantizer) => dequantizer.shape.clone(),
+            Encoding::Nf4(dequantizer) => dequantizer.state.shape.to_vec(),
+        }
     }
 
     pub(crate) fn is_quantized(&self) -> bool {
-        self.dequantizer.is_some()
+        !matches!(self.encoding, Encoding::Plain)
+    }
+
+    pub(crate) fn is_nf4(&self) -> bool {
+        matches!(self.encoding, Encoding::Nf4(_))
     }
 
     /// The dtype in which it is copied into a saved model of `dtype`: its own, unless it is quantized.
     pub(crate) fn saved_kind(&self, dtype: Kind) -> Result<Kind> {
-        match self.dequantizer {
-            Some(_) => Ok(dtype),
-            None => self.raw.kind(),
-        }
+        if self.is_quantized() { Ok(dtype) } else { self.raw.kind() }
     }
 
     /// Fails unless it has this shape and a floating-point or quantized dtype.
     pub(crate) fn expect(&self, shape: &[i64]) -> Result<()> {
         self.raw.expect_shape(&self.shape(), shape)?;
-        match self.dequantizer {
-            Some(_) => Ok(()),
-            None => self.raw.float_kind().map(drop),
-        }
+        if self.is_quantized() { Ok(()) } else { self.raw.float_kind().map(drop) }
     }
 
     /// Whether both are stored identically, bit for bit.
     pub(crate) fn is_same(&self, other: &CheckpointTensor) -> Result<bool> {
-        let same_scales = match (&self.dequantizer, &other.dequantizer) {
-            (Some(a), Some(b)) => a.scales.is_same(&b.scales)?,
+        let same_scales = match (&self.encoding, &other.encoding) {
+            (Encoding::Nf4(a), Encoding::Nf4(b)) => a.is_same(b)?,
+            (Encoding::BlockFloat(a), Encoding::BlockFloat(b)) => a.scales.is_same(&b.scales)?,
             _ => true,
         };
         Ok(same_scales && self.raw.is_same(&other.raw)?)
@@ -124,27 +145,31 @@ impl CheckpointTensor {
 
     /// Reads all of it: in f32 if it is quantized, else in its own dtype.
     pub(crate) fn whole(&self) -> Result<Tensor> {
-        let Some(dequantizer) = &self.dequantizer else {
+        if !self.is_quantized() {
             return self.raw.whole();
-        };
-        let (stack, columns) = dequantizer.shape.split_at(dequantizer.shape.len() - 1);
+        }
+        let shape = self.shape();
+        let (stack, columns) = shape.split_at(shape.len() - 1);
         let rectangle = Rectangle::whole(&[stack.iter().product(), columns[0]]);
-        Ok(dequantizer.read(&self.raw, &rectangle)?.view(&dequantizer.shape[..]))
+        Ok(self.rectangle((0, columns[0]), &rectangle)?.view(&shape[..]))
     }
 
     /// Reads a rectangle of the matrix that begins at element `first` and is `columns` wide; f32 if the tensor is quantized.
     /// The matrix consists of whole rows of the tensor.
     pub(crate) fn rectangle(&self, (first, columns): (i64, i64), wanted: &Rectangle) -> Result<Tensor> {
-        let Some(dequantizer) = &self.dequantizer else {
-            return self.raw.rectangle(self.raw.float_kind()?, (first, columns), wanted);
+        let within_tensor = || {
+            assert!(self.shape().last() == Some(&columns) && first % columns == 0);
+            let first_row = first / columns;
+            Rectangle {
+                rows: first_row + wanted.rows.start..first_row + wanted.rows.end,
+                columns: wanted.columns.clone(),
+            }
         };
-        assert!(dequantizer.shape.last() == Some(&columns) && first % columns == 0);
-        let first_row = first / columns;
-        let wanted = Rectangle {
-            rows: first_row + wanted.rows.start..first_row + wanted.rows.end,
-            columns: wanted.columns.clone(),
-        };
-        dequantizer.read(&self.raw, &wanted)
+        match &self.encoding {
+            Encoding::Plain => self.raw.rectangle(self.raw.float_kind()?, (first, columns), wanted),
+            Encoding::BlockFloat(dequantizer) => dequantizer.read(&self.raw, &within_tensor()),
+            Encoding::Nf4(dequantizer) => dequantizer.read(&self.raw, &within_tensor()),
+        }
     }
 }
 
@@ -215,11 +240,11 @@ mod tests {
         Ok(())
     }
 
-    /// `tests/reference/quantized.py` wrote the fixtures.
+    /// `tests/reference/quantized.py` and `foreign_fixtures.py` beside it wrote the fixtures.
     #[test]
     fn dequantize_matches_transformers_for_all_codes_and_scale_layouts() -> Result<()> {
         let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../runtime/tests/fixtures/quantized");
-        for name in ["tensors-fp8", "tensors-mxfp4"] {
+        for name in ["tensors-fp8", "tensors-mxfp4", "tensors-nf4"] {
             let [quantized, plain] =
                 ["quantized", "dequantized"].map(|form| CheckpointTensor::list(&fixtures.join(name).join(form)));
             let quantized = quantized?;

@@ -13,7 +13,7 @@ use crate::io::rectangle::Rectangle;
 use crate::io::tensor_file::RawTensor;
 
 /// Elements that are dequantized at a time; bounds the memory beside the result.
-const CHUNK: i64 = 1 << 20;
+pub(super) const CHUNK: i64 = 1 << 20;
 
 /// Elements of an MXFP4 block.
 const MX_BLOCK: i64 = 32;

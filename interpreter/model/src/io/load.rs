@@ -8,8 +8,11 @@ mod untrained;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rlhf_base::progress;
+use rlhf_checkpoint::bitsandbytes::DenseMatrices;
+use rlhf_checkpoint::parameters::{WRAPPERS, full_name};
 use rlhf_checkpoint::{composite, files};
 use tch::{Kind, Tensor};
 
@@ -30,18 +33,6 @@ use crate::params::{compact, init};
 use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, TowerSource, VisionTower, WeightInit};
 pub use leftovers::Leftovers;
 
-/// Name segments that wrappers insert: `torch.compile`, DDP, FSDP, activation checkpointing, TRL's value-head models, and composite
-/// models with a vision tower.
-const WRAPPERS: [&str; 7] = [
-    composite::LANGUAGE_MODEL,
-    composite::TEXT_MODEL,
-    "_orig_mod",
-    "module",
-    "_fsdp_wrapped_module",
-    "_checkpoint_wrapped_module",
-    "pretrained_model",
-];
-
 /// Name prefix of the value head that TRL saves with a language model.
 const VALUE_HEAD: &str = "v_head.";
 
@@ -60,7 +51,8 @@ pub struct Checkpoint {
     skipped: Vec<String>,
     /// Whether a missing embedding is read from the head's tensor, and the reverse.
     shares_embedding: bool,
-    peft: Option<PeftAdapter>,
+    dense_matrices: Arc<DenseMatrices>,
+    peft: Option<Arc<PeftAdapter>>,
     /// Whether the adapter is merged into the weights.
     merges: bool,
     remark: Option<Fault>,
@@ -103,12 +95,17 @@ impl Location {
         matches!(shape, Some(&[experts, outputs, inputs]) if outputs != inputs && self.tensor.shape() == [experts, inputs, outputs])
     }
 
+    /// The layout of a parameter in this tensor. bitsandbytes undoes a family's transposition.
+    fn form(&self, parameter: &Parameter) -> Form {
+        if parameter.form == Form::Transposed && self.tensor.is_nf4() { Form::Plain } else { parameter.form }
+    }
+
     /// The shape of the tensor that holds a parameter.
     fn shape(&self, parameter: &Parameter) -> Vec<i64> {
         if self.is_transposed(parameter) {
             return self.tensor.shape();
         }
-        let alone = || parameter.form.shape(&parameter.extent.whole);
+        let alone = || self.form(parameter).shape(&parameter.extent.whole);
         self.stack(parameter).map_or_else(alone, |stack| stack.shape.clone())
     }
 }
@@ -124,12 +121,14 @@ impl Checkpoint {
         let mut checkpoint = Checkpoint::of(dir, config, shares_embedding)?;
         checkpoint.untie_differing_head()?;
         checkpoint.read_selection_biases()?;
+        checkpoint.dense_matrices = DenseMatrices::of(dir, &checkpoint.config)?.into();
 
         if let Some(adapter) = adapter {
             let peft = PeftAdapter::open(adapter, &checkpoint.config)?;
+            peft.check_base(dir, &checkpoint.config)?;
             // An adapter on one of two tied matrices unties them.
             checkpoint.config.tied &= !peft.unties_head(&checkpoint.config);
-            checkpoint.peft = Some(peft);
+            checkpoint.peft = Some(peft.into());
             checkpoint.text_folder = files::text_folder(dir, Some(adapter)).into();
         }
         Ok(checkpoint)
@@ -152,6 +151,7 @@ impl Checkpoint {
             others: vec![],
             skipped: vec![],
             shares_embedding,
+            dense_matrices: Arc::default(),
             peft: None,
             merges: true,
             remark: None,
@@ -173,7 +173,7 @@ impl Checkpoint {
     /// Whether the layers' matrices are stored in bf16, and no adapter changes them as they load.
     pub fn is_bf16(&self) -> bool {
         let is_stored_in_bf16 = |parameter: &Parameter| {
-            let kind = self.location(&parameter.name).and_then(|location| location.tensor.raw.kind().ok());
+            let kind = self.location(&parameter.name).and_then(|location| location.tensor.saved_kind(Kind::Float).ok());
             kind == Some(Kind::BFloat16) && !self.is_changed_by_adapter(&parameter.name)
         };
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
@@ -198,7 +198,7 @@ impl Checkpoint {
             let Some(before) = self.base_parameter(parameter, Format::of(dtype, part))? else {
                 continue;
             };
-            let after = peft.merged(parameter, before.shallow_clone(), dtype)?;
+            let after = peft.merged(&parameter.name, parameter.form, before.shallow_clone(), dtype)?;
             let exact_update = &after - before.to_kind(dtype.kind());
             let round = |whole| self.rounded_as(base, parameter, whole, dtype).to_kind(dtype.kind());
             loss.add(&exact_update, &round(before), &round(after));
@@ -233,9 +233,6 @@ impl Checkpoint {
     pub fn scalar(mut self, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
         let has_head = self.has_scalar_head();
         self.config.head = HeadKind::Scalar;
-        if let Some(peft) = &mut self.peft {
-            peft.remove_lm_head(&self.config);
-        }
         if has_head {
             return self.load(dtype, part, None);
         }
@@ -273,12 +270,7 @@ impl Checkpoint {
         }
 
         for tensor in self.others {
-            tensors.push(SavedTensor {
-                name: tensor.name.clone(),
-                kind: tensor.saved_kind(dtype.kind())?,
-                shape: tensor.shape(),
-                source: TensorSource::Copied(tensor),
-            });
+            tensors.push(SavedTensor::outside_decoder(tensor, self.peft.as_ref(), dtype)?);
         }
         Ok(WeightFiles::of(layout, tensors, writers))
     }
@@ -294,9 +286,11 @@ impl Checkpoint {
     /// Loads all stored parameters. Only the one named `new_parameter` may be missing: the caller initializes it.
     fn load(&self, dtype: Dtype, part: &ModelPart, new_parameter: Option<&str>) -> Result<Model> {
         self.check(new_parameter)?;
+        let part = &ModelPart { dense_matrices: self.dense_matrices.clone(), ..part.clone() };
         let mut model = Model::blank(&self.config, dtype, part)?;
         let source = TowerSource {
             checkpoint: self.dir.clone(),
+            adapter: self.peft.as_ref().and_then(|peft| peft.path.parent()).map(PathBuf::from),
             text_folder: self.text_folder.clone(),
             dtype,
             device: part.device,
@@ -351,14 +345,14 @@ impl Checkpoint {
     }
 
     fn adapter_to_merge(&self) -> Option<&PeftAdapter> {
-        if self.merges { self.peft.as_ref() } else { None }
+        if self.merges { self.peft.as_deref() } else { None }
     }
 
     /// Reads a whole parameter with the adapter merged.
     fn parameter(&self, parameter: &Parameter, format: Format) -> Result<Option<Tensor>> {
         match (self.base_parameter(parameter, format)?, self.adapter_to_merge()) {
             (Some(stored), Some(peft)) => {
-                let merged = peft.merged(parameter, stored, format.dtype)?;
+                let merged = peft.merged(&parameter.name, parameter.form, stored, format.dtype)?;
                 Ok(Some(self.narrowed(parameter, merged, format)))
             }
             (stored, _) => Ok(stored),
@@ -367,7 +361,7 @@ impl Checkpoint {
 
     /// Reads a whole parameter without merging the adapter.
     fn base_parameter(&self, parameter: &Parameter, mut format: Format) -> Result<Option<Tensor>> {
-        let replacement = self.peft.as_ref().map(|peft| peft.replacement(parameter));
+        let replacement = self.peft.as_ref().map(|peft| peft.replacement(&parameter.name, parameter.form));
         let replacement = replacement.transpose()?.flatten();
         let mut stored = match (replacement, self.location(&parameter.name)) {
             (Some(replacement), _) => replacement,
@@ -406,7 +400,7 @@ impl Checkpoint {
 
     fn is_compact(&self, parameter: &Parameter) -> bool {
         let is_in_layer = parameter.name.starts_with(self.config.family.names.layer);
-        is_in_layer && compact::is_compact(parameter)
+        is_in_layer && compact::is_compact(parameter, &self.dense_matrices)
     }
 
     /// Reads a rectangle of a parameter, in the decoder's layout.
@@ -427,7 +421,7 @@ impl Checkpoint {
         }
 
         let first = index as i64 * whole.iter().product::<i64>();
-        read_rectangle(parameter.form, whole, wanted, |columns, stored| {
+        read_rectangle(location.form(parameter), whole, wanted, |columns, stored| {
             location.tensor.rectangle((first, columns), stored)
         })
     }
@@ -544,7 +538,7 @@ impl Checkpoint {
     fn check(&self, new_parameter: Option<&str>) -> Result<()> {
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         if let Some(peft) = &self.peft {
-            peft.check(&layout)?;
+            peft.check_head(&self.config, self.config.head)?;
         }
 
         let mut missing = vec![];
@@ -591,18 +585,6 @@ impl Model {
     pub fn load_scalar(dir: &Path, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
         Checkpoint::open(dir, None)?.scalar(dtype, draws, &ModelPart::whole())
     }
-}
-
-/// The canonical name of a stored tensor, or `None` if `is_known` accepts no candidate. Wrapper segments are removed,
-/// and the `body` prefix is added or removed if needed: with the body `model.`, both `_orig_mod.norm.weight` and
-/// `model.model.norm.weight` become `model.norm.weight`.
-pub(crate) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool) -> Option<String> {
-    let parts = name.split('.').filter(|part| !WRAPPERS.contains(part));
-    let plain = parts.collect::<Vec<_>>().join(".");
-    let longer = format!("{body}{plain}");
-    let shorter = plain.strip_prefix(body).unwrap_or(&plain).to_string();
-    let mut names = [plain, longer, shorter].into_iter();
-    names.find(|name| is_known(name))
 }
 
 /// Fails for a parameter that is stored twice, unless both tensors are identical.

@@ -1,5 +1,6 @@
 //! Reading and writing checkpoints and resume state.
 
+mod bitsandbytes;
 mod block_checksums;
 pub(crate) mod checkpoint_tensor;
 mod dequantize;

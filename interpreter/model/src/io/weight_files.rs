@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use rlhf_checkpoint::files;
 use serde_json::json;
@@ -11,6 +12,7 @@ use crate::fault::Result;
 use crate::io::checkpoint_tensor::CheckpointTensor;
 use crate::io::save::{self, LazyTensor};
 use crate::io::tensor_order::to_stored;
+use crate::lora::peft::PeftAdapter;
 use crate::params::map::ParameterMap;
 use crate::params::weights::Parameter;
 use crate::{Config, Dtype, Model, ModelShard};
@@ -43,6 +45,8 @@ pub enum TensorSource {
     Constant(Vec<f32>),
     /// A tensor of the source checkpoint outside the decoder, such as a vision tower's.
     Copied(CheckpointTensor),
+    /// Such a tensor with the adapter that changes it, and the dtype in which the model merges them.
+    Merged(CheckpointTensor, Arc<PeftAdapter>, Dtype),
 }
 
 impl SavedTensor {
@@ -89,6 +93,21 @@ impl SavedTensor {
         parameters.into_iter().chain(biases).collect()
     }
 
+    /// A tensor of the source checkpoint outside the decoder, for a model in `dtype` that started from the adapter `peft`.
+    pub(crate) fn outside_decoder(
+        tensor: CheckpointTensor,
+        peft: Option<&Arc<PeftAdapter>>,
+        dtype: Dtype,
+    ) -> Result<SavedTensor> {
+        let name = tensor.name.clone();
+        let shape = tensor.shape();
+        let (kind, source) = match peft.filter(|peft| peft.changed_in_tower(&name).is_some()) {
+            Some(peft) => (dtype.kind(), TensorSource::Merged(tensor, peft.clone(), dtype)),
+            None => (tensor.saved_kind(dtype.kind())?, TensorSource::Copied(tensor)),
+        };
+        Ok(SavedTensor { name, kind, shape, source })
+    }
+
     fn bytes(&self) -> u64 {
         self.shape.iter().product::<i64>() as u64 * self.kind.elt_size_in_bytes() as u64
     }
@@ -119,7 +138,7 @@ impl WeightFiles {
     pub fn parameters(&self, file: usize) -> impl Iterator<Item = &Parameter> {
         let indices = self.files[file].iter().flat_map(|tensor| match &tensor.source {
             TensorSource::Parameters(indices) => &indices[..],
-            TensorSource::Constant(_) | TensorSource::Copied(_) => &[],
+            TensorSource::Constant(_) | TensorSource::Copied(_) | TensorSource::Merged(..) => &[],
         });
         indices.map(|index| &self.layout.parameters[*index])
     }
@@ -175,6 +194,7 @@ impl WeightFiles {
             },
             TensorSource::Constant(values) => Ok(Tensor::from_slice(values)),
             TensorSource::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
+            TensorSource::Merged(source, peft, dtype) => peft.merged_in_tower(source, *dtype),
         }
     }
 

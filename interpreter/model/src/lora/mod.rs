@@ -2,6 +2,7 @@
 
 pub(crate) mod adapted;
 pub(crate) mod adapters;
+pub(crate) mod base;
 pub(crate) mod peft;
 pub(crate) mod peft_export;
 pub(crate) mod reduction;

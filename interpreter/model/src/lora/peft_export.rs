@@ -18,6 +18,7 @@ use crate::fault::{Fault, Result};
 use crate::io::save::{self, LazyTensor};
 use crate::io::tensor_order::to_stored;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule, linears};
+use crate::lora::base::{AdapterBase, TowerFactors};
 use crate::lora::tables::{TableUpdate, peft_name};
 use crate::names::Form;
 use crate::{BaseFormat, ModelShard, ParameterMap};
@@ -43,8 +44,8 @@ struct PeftTargets<'t> {
 }
 
 impl Adapters {
-    /// Writes the adapters into `dir`. `base` names their base checkpoint, and `base_format` is its format during training.
-    pub fn save(&self, dir: &Path, base: &str, base_format: BaseFormat) -> Result<()> {
+    /// Writes the adapters into `dir`.
+    pub fn save(&self, dir: &Path, base: &AdapterBase) -> Result<()> {
         let map = &self.map;
         if !map.shard.is_whole() {
             return Err(Fault::internal("saving adapters: this rank holds only a shard of them"));
@@ -82,13 +83,17 @@ impl Adapters {
             tensors.push((tensor_name(SCALAR_HEAD, ""), head));
         }
         tensors.extend(self.table_tensors());
+        for TowerFactors { module, a, b, .. } in &base.tower {
+            tensors.push((tensor_name(module, "lora_A."), LazyTensor::of(a.whole()?)));
+            tensors.push((tensor_name(module, "lora_B."), LazyTensor::of(b.whole()?)));
+        }
         save::write_tensors(Some(dir), files::ADAPTER_WEIGHTS, tensors)?;
 
-        if base_format == BaseFormat::Nf4 || !targets.stacks.is_empty() || self.changes_tables() {
+        if base.format == BaseFormat::Nf4 || !targets.stacks.is_empty() || self.changes_tables() {
             let training = Training {
                 rank: map.lora.rank,
                 targets: map.lora.targets.clone(),
-                is_on_nf4: base_format == BaseFormat::Nf4,
+                is_on_nf4: base.format == BaseFormat::Nf4,
             };
             save::write_text(dir, files::ADAPTER_TRAINING, &training.to_json())?;
         }
@@ -263,7 +268,7 @@ impl AdapterMap {
     }
 
     /// `adapter_config.json`.
-    fn adapter_config(&self, base: &str, targets: &PeftTargets) -> Value {
+    fn adapter_config(&self, base: &AdapterBase, targets: &PeftTargets) -> Value {
         let (task, modules_to_save) = match self.head {
             Some(_) => ("SEQ_CLS", json!([SCALAR_HEAD])),
             None => ("CAUSAL_LM", Value::Null),
@@ -271,11 +276,12 @@ impl AdapterMap {
         let tables = Vec::from_iter(self.low_rank_tables().iter().map(|(table, _)| peft_name(*table, &self.whole)));
         let mut modules = self.target_modules(targets.modules.iter().copied());
         modules.extend(tables.iter().map(String::as_str));
+        modules.extend(base.tower.iter().map(|factors| factors.module.as_str()));
 
         let mut config = json!({
             "peft_type": "LORA",
             "task_type": task,
-            "base_model_name_or_path": base,
+            "base_model_name_or_path": base.name,
             "r": self.rank,
             "lora_alpha": self.lora.alpha,
             "lora_dropout": 0.0,
@@ -306,6 +312,13 @@ impl AdapterMap {
             let gate_up = format!("experts.{}", STACKED[0].0);
             config["rank_pattern"] = json!({ &gate_up: 2 * self.rank });
             config["alpha_pattern"] = json!({ &gate_up: 2.0 * self.lora.alpha });
+        }
+
+        for TowerFactors { module, scale, .. } in &base.tower {
+            if scale.rank != self.lora.rank || scale.factor != self.scale() {
+                config["rank_pattern"][module] = scale.rank.into();
+                config["alpha_pattern"][module] = (scale.factor * scale.rank as f64).into();
+            }
         }
         config
     }

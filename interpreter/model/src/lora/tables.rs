@@ -4,6 +4,7 @@
 //! that is added to the frozen table, so no table is copied. For trained rows, A holds each row's difference from the
 //! base, and B is a constant one-hot matrix that assigns it to its token.
 
+use rlhf_checkpoint::adapter::LM_HEAD;
 use rlhf_checkpoint::composite::module_name;
 use rlhf_checkpoint::targets::{Table, Targets};
 use tch::Tensor;
@@ -18,9 +19,6 @@ use crate::{Config, LoraConfig, Model, Rectangle};
 
 /// Rows of a table that are merged at a time, which bounds the temporaries in f32.
 const MERGED_ROWS: i64 = 4096;
-
-/// The head's module in transformers 5, also where checkpoints have another name for it.
-pub(crate) const LM_HEAD: &str = "lm_head";
 
 /// A table that the adapters change.
 #[derive(Clone, Debug)]

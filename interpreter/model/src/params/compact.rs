@@ -1,17 +1,18 @@
 //! The layers of a frozen base in a smaller format than the model's dtype: NF4, as in QLoRA, or their checkpoint's bf16.
 //!
-//! Norms, biases, convolutions and replicated matrices such as routers keep the model's dtype.
+//! Norms, biases, convolutions and replicated matrices such as routers keep the model's dtype, and so do [`DenseMatrices`].
 
 use std::collections::BTreeMap;
 
+use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_checkpoint::layers::{Replication, Role};
 use rlhf_kernels::nf4::Nf4;
 use tch::{Device, Kind, Tensor};
 
-use crate::BaseFormat;
 use crate::ops::linear::Matrix;
 use crate::params::map::ParameterMap;
 use crate::params::weights::{Cursor, Parameter, Slot};
+use crate::{BaseFormat, ModelPart};
 
 /// The parameters of the local layers.
 #[derive(Debug)]
@@ -23,21 +24,23 @@ pub(crate) struct CompactLayers {
 
 impl CompactLayers {
     /// Layers whose parameters have no values yet. A [`BaseFormat::Full`] base has none.
-    pub(crate) fn blank(layout: &ParameterMap, format: BaseFormat, options: (Kind, Device)) -> Option<CompactLayers> {
+    pub(crate) fn blank(layout: &ParameterMap, part: &ModelPart, kind: Kind) -> Option<CompactLayers> {
+        let ModelPart { base: format, device, .. } = *part;
+        let options = (kind, device);
         let slots = || layout.weights.layers.iter().flatten();
         let layers_of = |compact_matrix: &mut dyn FnMut(&Slot, &Parameter) -> Matrix| {
             let blank = |slot: &Slot| match &layout.within(slot)[0] {
-                first if is_compact(first) => (slot.offset, compact_matrix(slot, first)),
+                first if is_compact(first, &part.dense_matrices) => (slot.offset, compact_matrix(slot, first)),
                 _ => (slot.offset, Matrix::Dense(Tensor::empty(&slot.shape[..], options))),
             };
             Some(CompactLayers { format, parameters: slots().map(blank).collect() })
         };
 
-        let (_, device) = options;
+        let compact_slots = slots().filter(|slot| is_compact(&layout.within(slot)[0], &part.dense_matrices));
         match format {
             BaseFormat::Full => None,
             BaseFormat::Nf4 => {
-                let workspace = Tensor::empty([slots().map(Slot::len).max().unwrap_or(0)], options);
+                let workspace = Tensor::empty([compact_slots.map(Slot::len).max().unwrap_or(0)], options);
                 layers_of(&mut |slot, parameter| {
                     let columns = &parameter.extent.columns;
                     let blank = Nf4::blank(slot.shape[0], columns.start as usize..columns.end as usize, device);
@@ -45,7 +48,7 @@ impl CompactLayers {
                 })
             }
             BaseFormat::Bf16 => {
-                let buffer = Tensor::empty([slots().map(Slot::len).sum::<i64>()], (Kind::BFloat16, device));
+                let buffer = Tensor::empty([compact_slots.map(Slot::len).sum::<i64>()], (Kind::BFloat16, device));
                 rlhf_kernels::storage::prefer_huge_pages(&buffer);
                 let mut cursor = Cursor(0);
                 layers_of(&mut |slot, _| Matrix::F32InBf16(cursor.slot(&slot.shape).view(&buffer)))
@@ -83,7 +86,9 @@ pub(crate) fn rounded_to_nf4(whole: Tensor, kind: Kind) -> Tensor {
 }
 
 /// Whether a parameter of a layer takes the smaller format.
-pub(crate) fn is_compact(parameter: &Parameter) -> bool {
+pub(crate) fn is_compact(parameter: &Parameter, dense: &DenseMatrices) -> bool {
     let is_replicated = matches!(parameter.extent.rows[0].replication, Replication::Replicated | Replication::Partial);
-    matches!(parameter.role, Role::Linear | Role::BareLinear) && !is_replicated
+    matches!(parameter.role, Role::Linear | Role::BareLinear)
+        && !is_replicated
+        && !dense.names.contains(&parameter.name)
 }

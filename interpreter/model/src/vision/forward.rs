@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use rlhf_checkpoint::parameters::full_name;
 use rlhf_checkpoint::vision::{Linear, NormLayer, PositionTable, Projector, Tower, TowerBlock};
 use rlhf_checkpoint::{Activation, NormKind};
 use rlhf_kernels::cuda::nvtx;
@@ -16,7 +17,7 @@ use tch::{Device, Kind, Tensor};
 use super::{TowerAttention, TowerSource};
 use crate::fault::{Code, Fault, Result, heartbeat};
 use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
-use crate::io::load::full_name;
+use crate::lora::peft::PeftAdapter;
 use crate::ops::{biased, times, wide};
 
 /// A tower with its tensors, by name.
@@ -32,7 +33,7 @@ pub(super) struct TowerWeights {
 type Grid = [i64; 2];
 
 impl TowerWeights {
-    pub fn load(source: &TowerSource, tower: Arc<Tower>) -> Result<TowerWeights> {
+    pub fn load(source: &TowerSource, tower: Arc<Tower>, peft: Option<&PeftAdapter>) -> Result<TowerWeights> {
         let kind = source.dtype.kind();
         let mut missing = BTreeMap::from_iter(tower.tensors());
         let mut tensors = HashMap::new();
@@ -41,7 +42,10 @@ impl TowerWeights {
             let Some((name, shape)) = name.and_then(|name| missing.remove_entry(&name)) else {
                 continue;
             };
-            let values = stored.whole()?;
+            let values = match peft {
+                Some(peft) => peft.merged_in_tower(&stored, source.dtype)?,
+                None => stored.whole()?,
+            };
             let values = if values.dim() > 2 { values.flatten(1, -1) } else { values };
             stored.raw.expect_shape(&values.size(), &shape)?;
             tensors.insert(name, values.to_kind(kind).to_device(source.device));

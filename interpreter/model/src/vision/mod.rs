@@ -18,6 +18,7 @@ use rlhf_image::tokens::{ImageSpan, ImageToken, View};
 use tch::{Device, Tensor};
 
 use crate::fault::{Fault, Result};
+use crate::lora::peft::PeftAdapter;
 use crate::{Config, Dtype, Model};
 pub use attention::TowerAttention;
 use cache::FeatureCache;
@@ -30,6 +31,8 @@ pub type ImageRows = [(usize, ImageToken)];
 #[derive(Clone, Debug, PartialEq)]
 pub struct TowerSource {
     pub checkpoint: PathBuf,
+    /// A PEFT adapter on the checkpoint. Its changes of the tower are merged.
+    pub adapter: Option<PathBuf>,
     /// The folder in which the processor is looked for first.
     pub text_folder: PathBuf,
     pub dtype: Dtype,
@@ -85,9 +88,10 @@ impl LoadedTower {
     fn load(source: &TowerSource, config: &Config) -> Result<LoadedTower> {
         let tower = config.tower.as_ref().map_err(rlhf_image::unsupported)?;
         let processor = Processor::load(&[&source.text_folder, &source.checkpoint], tower);
+        let peft = source.adapter.as_ref().map(|dir| PeftAdapter::open(dir, config)).transpose()?;
         Ok(LoadedTower {
             processor: processor.map_err(|why| rlhf_image::unsupported(&why))?,
-            weights: TowerWeights::load(source, tower.clone())?,
+            weights: TowerWeights::load(source, tower.clone(), peft.as_ref())?,
             cache: FeatureCache::from_env()?,
         })
     }

@@ -96,7 +96,7 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
 
     if let Some(lora) = graph.lora(id).filter(|_| has_frozen_base(workload, id)) {
         let layers = match lora.base {
-            Base::Nf4 => (count - table_count).div_ceil(64).saturating_mul(NF4_BLOCK),
+            Base::Nf4 => nf4_bytes(count - table_count, dtype, shape, layout),
             Base::Full => resident(count - table_count, dtype, Trained::Not).weights,
         };
         let layers = if layout.zero == 3 { zero_shard(layers, count - table_count, shape, layout) } else { layers };
@@ -140,6 +140,13 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
         optimizer,
         ..Memory::default()
     }
+}
+
+/// Bytes of the `parameters` in a device's layers under `bits: 4`.
+fn nf4_bytes(parameters: u64, dtype: Dtype, shape: &ModelShape, layout: &Layout) -> u64 {
+    let [others, experts] = shape.passes.dense_parameters.map(|count| stage(count, shape, layout) / layout.tp as u64);
+    let dense = parameters.min(others + experts / layout.expert_replicas() as u64);
+    (parameters - dense).div_ceil(64).saturating_mul(NF4_BLOCK).saturating_add(dense * element_size(dtype))
 }
 
 /// A replica's ZeRO shard of the `bytes` of a rank's `parameters`. Experts are sharded over fewer replicas than the rest.
@@ -562,6 +569,7 @@ mod tests {
             servers_read_adapters: false,
             has_balance_loss: false,
             starts_from_adapter: false,
+            dense_parameters: [0; 2],
             has_frozen_experts: false,
             chosen_experts: 0,
             moe_layers: 0,

@@ -21,7 +21,7 @@ use crate::fault::{Fault, Result};
 use crate::model::{
     self, AdamW, BaseFormat, Checkpoint, Ema, HeadKind, Model, ModelPart, TowerSource, VisionTower, WeightInit,
 };
-use crate::setup::{Setup, adapter, continuation, origin, text_folder};
+use crate::setup::{Setup, adapter, continuation, initial_adapter, origin, text_folder};
 
 /// A model's own dtype, else its origin's, else the run's.
 pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
@@ -57,6 +57,7 @@ pub(super) fn towers(setup: &Setup) -> Vec<Arc<VisionTower>> {
     for (id, checkpoint) in (0..).map(ModelId).zip(&setup.job.checkpoints) {
         let source = TowerSource {
             checkpoint: checkpoint.into(),
+            adapter: initial_adapter(setup.job, id).map(Into::into),
             text_folder: text_folder(setup.job, id).into(),
             dtype: model_dtype(setup.job, id),
             device: setup.device,

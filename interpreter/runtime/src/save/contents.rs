@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use rlhf_base::save_index::SaveIndex;
 use rlhf_base::secrets;
-use rlhf_graph::Base;
 use rlhf_plan::job::{JOB, Job, STATE};
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
@@ -20,7 +19,7 @@ use super::export::Export;
 use super::resume_state::{ResumeState, UpdateCounts};
 use crate::fault::{Fault, Result};
 use crate::model::io::state_shard::{WrittenShard, index_shards, write_shard};
-use crate::model::{ADAPTERS, AdapterMap, LazyTensor, Rectangle};
+use crate::model::{ADAPTERS, AdapterBase, AdapterMap, LazyTensor, Rectangle};
 use crate::sizes::SIZES;
 
 /// One directory of a save, as one rank sees it.
@@ -37,8 +36,8 @@ pub enum DirectoryKind {
     State(Box<ResumeFiles>),
     /// A model for transformers.
     Model(Arc<Export>),
-    /// Adapters for PEFT, with the name of their base and whether training quantizes it.
-    Adapter(Arc<Export>, Box<AdapterMap>, (String, Base)),
+    /// Adapters for PEFT.
+    Adapter(Arc<Export>, Box<AdapterMap>, AdapterBase),
 }
 
 /// The resume state beside its tensors.
@@ -199,9 +198,9 @@ impl Directory {
                 export.files.write(file, dir, &|parameter| whole(&parameter.name, &parameter.extent.whole))?;
                 Ok(None)
             }
-            DirectoryKind::Adapter(_, map, (base, base_format)) => dir.map_or(Ok(None), |dir| {
+            DirectoryKind::Adapter(_, map, base) => dir.map_or(Ok(None), |dir| {
                 let adapters = map.as_ref().clone().over(whole(ADAPTERS, &[map.count])?.view(-1));
-                adapters.save(dir, base, (*base_format).into())?;
+                adapters.save(dir, base)?;
                 Ok(None)
             }),
         }

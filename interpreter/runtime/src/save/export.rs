@@ -19,13 +19,15 @@ use tch::Tensor;
 use super::export_config::{Entries, describe};
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, Config, Dtype, HeadKind, Model, WeightFiles};
-use crate::setup::{ScorePosition, Setup, json_object, template, text_folder};
+use crate::setup::{ScorePosition, Setup, initial_adapter, json_object, template, text_folder};
 
 /// The checkpoint that a model started from, which provides the files beside its weights.
 #[derive(Clone, Debug)]
 pub struct SourceCheckpoint {
     /// The checkpoint's directory.
     dir: PathBuf,
+    /// The PEFT adapter on it, which may change its vision tower.
+    adapter: Option<PathBuf>,
     /// The directory of its tokenizer; an adapter may have one of its own.
     text: PathBuf,
     tokenizer: Arc<Tokenizer>,
@@ -62,6 +64,7 @@ pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
     let checkpoint = Checkpoint::open(saved, None)?;
     let source = SourceCheckpoint {
         dir: saved.into(),
+        adapter: None,
         text: saved.into(),
         tokenizer: Arc::new(Tokenizer::load(saved)?),
         decoding: Decoding::default(),
@@ -92,7 +95,7 @@ impl Export {
             && (model_config.head == HeadKind::Language || source.has_images)
             && has_weights;
         let files = if has_other_parts {
-            Checkpoint::open(&source.dir, None)?.weight_files(model_config, dtype, writers)?
+            Checkpoint::open(&source.dir, source.adapter.as_deref())?.weight_files(model_config, dtype, writers)?
         } else {
             WeightFiles::new(model_config, dtype, writers)
         };
@@ -137,6 +140,7 @@ impl SourceCheckpoint {
     pub fn of(setup: &Setup, model: ModelId) -> Self {
         SourceCheckpoint {
             dir: PathBuf::from(&setup.job.checkpoints[model.0 as usize]),
+            adapter: initial_adapter(setup.job, model).map(PathBuf::from),
             text: text_folder(setup.job, model).into(),
             tokenizer: setup.tokenizer(model).clone(),
             decoding: setup.decoding(model),

@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
-use rlhf_graph::{Base, ModelId};
+use rlhf_graph::ModelId;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
@@ -44,7 +44,7 @@ use rlhf_plan::program::CopyId;
 
 use crate::events;
 use crate::fault::{Fault, Result, guarded};
-use crate::model::{Dtype, ModelPart, Replicas};
+use crate::model::{AdapterBase, Dtype, ModelPart, Replicas};
 use crate::ranks::{WeightCopies, read_model};
 use crate::setup::{Setup, continuation};
 pub use evaluation::evaluation_rows;
@@ -76,7 +76,7 @@ pub struct Saver<'a> {
     micro_tokens: usize,
     /// The files of each model that is saved, and the base of its adapters.
     exports: HashMap<ModelId, Arc<Export>>,
-    adapter_bases: HashMap<ModelId, (String, Base)>,
+    adapter_bases: HashMap<ModelId, AdapterBase>,
     /// Timers for saves of the models between evaluations, and for the resume state along with them.
     model_timer: SaveTimer,
     state_timer: SaveTimer,
@@ -247,7 +247,7 @@ impl<'a> Saver<'a> {
             let dtype = copies.dtype(copy);
             let export = Export::new(&config, dtype, source, writers)?;
             self.exports.insert(id, Arc::new(export));
-            self.adapter_bases.insert(id, snapshot::adapters_base(self.setup.job, id)?);
+            self.adapter_bases.insert(id, snapshot::adapters_base(self.setup, id)?);
         }
         Ok(())
     }

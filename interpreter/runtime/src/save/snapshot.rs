@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::files;
-use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_graph::{Base, ModelId, NodeId};
 use rlhf_plan::job::{END_STATE, Job, RESUME};
@@ -21,9 +20,9 @@ use super::writers::{Save, Writers};
 use super::{Saver, base_folder};
 use crate::fault::Result;
 use crate::model::io::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
-use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas, WeightForm};
+use crate::model::{AdapterBase, AdapterMap, BaseFormat, Buffer, OwnedPart, Rectangle, Replicas, WeightForm};
 use crate::ranks::WeightCopies;
-use crate::setup::continuation;
+use crate::setup::{Setup, continuation};
 
 /// A save whose tensors are still those of the live models.
 pub struct Snapshot<'m> {
@@ -238,35 +237,29 @@ impl Saver<'_> {
     }
 }
 
-/// The base model that a saved adapter refers to, as a hub id or an absolute path, and the format in which training
-/// holds that base. A continued adapter keeps its original base. If an earlier adapter was merged, the base is
-/// `<run>/<model>-base`.
-pub(super) fn adapters_base(job: &Job, id: ModelId) -> Result<(String, Base)> {
+/// The base model that a saved adapter refers to. A continued adapter keeps its original base. If an earlier adapter was merged, the
+/// base is `<run>/<model>-base`.
+pub(super) fn adapters_base(setup: &Setup, id: ModelId) -> Result<AdapterBase> {
+    let job = setup.job;
     let declared = job.graph.model(id);
     let absolute = |dir: &Path| -> Result<String> { Ok(std::path::absolute(dir)?.display().to_string()) };
-    let mut format = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
-    let mut name = declared.kind.checkpoint().unwrap_or_default().to_string();
-    let mut is_local = false;
 
-    match continuation(job, id)? {
-        None => {}
+    let start = continuation(job, id)?;
+    let mut base = match start {
+        None => AdapterBase::named(declared.kind.checkpoint().unwrap_or_default()),
+        Some((dir, Continuation::Continued)) => AdapterBase::of_continued(dir, &setup.model_shape(id))?,
         Some((_, Continuation::Merged(_))) => {
-            let dir = Path::new(&job.out).join(base_folder(&declared.name));
-            return Ok((absolute(&dir)?, Base::Full));
+            return Ok(AdapterBase::named(&absolute(&Path::new(&job.out).join(base_folder(&declared.name)))?));
         }
-        Some((dir, Continuation::Continued)) => {
-            let adapter = Adapter::load(dir)?;
-            if adapter.is_on_nf4() {
-                format = Base::Nf4;
-            }
-            name = adapter.base.unwrap_or_default();
-            is_local = dir.join(&name).is_dir();
-        }
+    };
+    if declared.lora.as_ref().is_some_and(|lora| lora.base == Base::Nf4) {
+        base.format = BaseFormat::Nf4;
     }
 
     // A hub id means the same everywhere; a path does only when it is absolute.
-    if is_local || name.starts_with('~') || files::find(Path::new(&job.base), &name).is_some() {
-        name = absolute(Path::new(&job.checkpoints[id.0 as usize]))?;
+    let is_beside_adapter = start.is_some_and(|(dir, _)| dir.join(&base.name).is_dir());
+    if is_beside_adapter || base.name.starts_with('~') || files::find(Path::new(&job.base), &base.name).is_some() {
+        base.name = absolute(Path::new(&job.checkpoints[id.0 as usize]))?;
     }
-    Ok((name, format))
+    Ok(base)
 }

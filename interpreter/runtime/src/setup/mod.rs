@@ -301,6 +301,14 @@ pub fn adapter(job: &Job, model: ModelId) -> Option<&Path> {
     job.adapters.get(model.0 as usize)?.as_deref().map(Path::new)
 }
 
+/// [`adapter`], also for a frozen model: that of the model that it is a snapshot of.
+pub fn initial_adapter(job: &Job, model: ModelId) -> Option<&Path> {
+    match job.graph.model(model).kind {
+        ModelKind::Frozen(origin) => initial_adapter(job, origin),
+        _ => adapter(job, model),
+    }
+}
+
 /// A JSON object in a file; empty where there is no file.
 pub fn json_object(path: &Path) -> Result<serde_json::Map<String, serde_json::Value>> {
     if !path.exists() {

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use rlhf_graph::diag::Diagnostic;
-use rlhf_graph::{Base, Engine, ModelId, NodeId, Scope, Transfer};
+use rlhf_graph::{Engine, ModelId, NodeId, Scope, Transfer};
 use rlhf_plan::weight_sync::{self, PROBE_EVERY};
 use rlhf_workers::engine::{LABEL_PREFIX, Server, WeightVersion};
 
@@ -26,7 +26,7 @@ use super::tasks::CallRanks;
 use crate::events;
 use crate::fault::{Fault, Result};
 use crate::frame::WeightSyncCost;
-use crate::model::WeightForm;
+use crate::model::{AdapterBase, WeightForm};
 use crate::save::{Writers, export};
 
 /// The first loads into a server, all of which are probed.
@@ -244,7 +244,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let folder = self.folder(name, |ranks, folder| {
             let flat = export::finite(name, model.shard.trained().shallow_clone())?;
             let base = &model.setup.job.checkpoints[model.id.0 as usize];
-            adapters.save(&ranks.writers.out.join(folder), base, Base::Full.into())?;
+            adapters.save(&ranks.writers.out.join(folder), &AdapterBase::named(base))?;
             Ok((flat.numel() * flat.kind().elt_size_in_bytes()) as u64)
         })?;
 

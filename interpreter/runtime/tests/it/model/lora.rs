@@ -6,8 +6,8 @@ use std::path::Path;
 use rlhf_checkpoint::shard::ShardIndex;
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::model::{
-    AdamW, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ModelShard, ScalarPass, ScalarValues,
-    ValuedStates, WeightInit,
+    AdamW, AdapterBase, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ModelShard, ScalarPass,
+    ScalarValues, ValuedStates, WeightInit,
 };
 use tch::{Kind, Tensor};
 
@@ -71,7 +71,7 @@ fn classifier_steps(model: &mut Model) -> Result<Vec<f64>, Box<dyn std::error::E
 /// The tensors of the saved adapter.
 fn saved(model: &Model) -> Result<HashMap<String, Tensor>, Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    model.adapters().ok_or("adapters")?.save(dir.path(), "org/base", BaseFormat::Full)?;
+    model.adapters().ok_or("adapters")?.save(dir.path(), &AdapterBase::named("org/base"))?;
     let tensors = Tensor::read_safetensors(dir.path().join("adapter_model.safetensors"))?;
     Ok(tensors.into_iter().collect())
 }
@@ -294,7 +294,7 @@ fn lora_on_bf16_trains_adapters_in_f32() -> Outcome {
 fn adapter_config_has_the_fields_that_peft_needs() -> Outcome {
     let dir = tempfile::tempdir()?;
     let read = |model: &Model| -> Result<serde_json::Value, Box<dyn std::error::Error>> {
-        model.adapters().ok_or("adapters")?.save(dir.path(), "org/base", BaseFormat::Full)?;
+        model.adapters().ok_or("adapters")?.save(dir.path(), &AdapterBase::named("org/base"))?;
         let text = std::fs::read_to_string(dir.path().join("adapter_config.json"))?;
         Ok(serde_json::from_str(&text)?)
     };
@@ -328,7 +328,7 @@ fn lora_on_embeddings_changes_the_chosen_rows_and_survives_saving() -> Outcome {
         assert_eq!(Vec::<i64>::try_from(changed)?, wanted);
 
         let dir = tempfile::tempdir()?;
-        model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
+        model.adapters().ok_or("adapters")?.save(dir.path(), &AdapterBase::named("base"))?;
         let loaded = Checkpoint::open(&base, Some(dir.path()))?.language(Dtype::F32, &ModelPart::whole())?;
         assert!(loaded.config.tied);
         for other in [plain, loaded] {
@@ -367,7 +367,7 @@ fn saved_adapter_reloads_as_the_merged_model() -> Outcome {
     for dtype in [Dtype::F32, Dtype::Bf16] {
         let mut model = language(dtype)?;
         language_steps(&mut model)?;
-        model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
+        model.adapters().ok_or("adapters")?.save(dir.path(), &AdapterBase::named("base"))?;
         let reloaded = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &ModelPart::whole())?;
         assert!(reloaded.flat().equal(&merged(&model)));
     }
@@ -375,7 +375,7 @@ fn saved_adapter_reloads_as_the_merged_model() -> Outcome {
     // The head of a classifier comes from the adapter too.
     let mut model = classifier(Dtype::F32)?;
     classifier_steps(&mut model)?;
-    model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
+    model.adapters().ok_or("adapters")?.save(dir.path(), &AdapterBase::named("base"))?;
     let reloaded = with_adapter("llama-classifier", dir.path())?;
     let reloaded = reloaded.scalar(Dtype::F32, &INIT, &ModelPart::whole())?;
     assert!(reloaded.flat().equal(&merged(&model)));
@@ -386,7 +386,7 @@ fn saved_adapter_reloads_as_the_merged_model() -> Outcome {
 fn adapter_loading_rejects_unsupported_kinds_and_wrong_shapes() -> Outcome {
     let dir = tempfile::tempdir()?;
     let model = language(Dtype::F32)?;
-    model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
+    model.adapters().ok_or("adapters")?.save(dir.path(), &AdapterBase::named("base"))?;
     let path = dir.path().join("adapter_config.json");
     let valid = std::fs::read_to_string(&path)?;
     let refused = |from: &str, to: &str| -> Result<String, Box<dyn std::error::Error>> {

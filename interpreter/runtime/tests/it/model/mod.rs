@@ -3,6 +3,7 @@
 mod checkpoint;
 mod ema;
 mod families;
+mod foreign_adapters;
 mod lora;
 mod packing;
 mod parity;

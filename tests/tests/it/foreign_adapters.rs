@@ -1,0 +1,119 @@
+//! `check`, `plan` and `run` on the adapters of `tests/reference/foreign_fixtures.py`.
+
+use std::fs;
+
+use rlhf_test_support::{Scene, root};
+use serde_json::{Value, json};
+
+const ADAPTER_CONFIG: &str = "adapter/adapter_config.json";
+const ADAPTER_WEIGHTS: &str = "adapter/adapter_model.safetensors";
+const SFT: [&str; 7] = ["sft", "base=./adapter", "demos=sums.jsonl", "form=plain", "batch=6", "limit=8", "steps=1"];
+
+/// A scene with these fixtures as `model/` and `adapter/`.
+fn scene(base: &str, adapter: &str) -> Scene {
+    let scene = Scene::new();
+    let fixtures = root().join("interpreter/runtime/tests/fixtures");
+    fs::create_dir(scene.path("adapter")).expect("a folder");
+    for (fixture, folder, prefix) in [(base, "model", ""), (adapter, "adapter", "adapter_")] {
+        for file in ["config.json", "model.safetensors"].map(|name| format!("{prefix}{name}")) {
+            fs::copy(fixtures.join(fixture).join(&file), scene.path(folder).join(&file)).expect("a small file");
+        }
+    }
+    set(&scene, ADAPTER_CONFIG, "base_model_name_or_path", json!("../model"));
+    scene
+}
+
+fn on_nf4() -> Scene {
+    scene("quantized/llama-nf4", "adapters/on-nf4")
+}
+
+fn on_tower() -> Scene {
+    scene("vision/qwen3_vl", "adapters/on-tower")
+}
+
+fn read_json(scene: &Scene, file: &str) -> Value {
+    scene.read(file).parse().expect("JSON")
+}
+
+fn set(scene: &Scene, file: &str, key: &str, value: Value) {
+    let mut config = read_json(scene, file);
+    config[key] = value;
+    scene.write(file, &config.to_string());
+}
+
+/// Replaces a text in a binary file by one of the same length, wherever it occurs.
+fn replace(scene: &Scene, file: &str, old: &str, new: &str) {
+    let mut bytes = scene.bytes(file);
+    while let Some(at) = bytes.windows(old.len()).position(|window| window == old.as_bytes()) {
+        bytes[at..at + old.len()].copy_from_slice(new.as_bytes());
+    }
+    fs::write(scene.path(file), bytes).expect("a small file");
+}
+
+#[track_caller]
+fn assert_check_refuses(scene: &Scene, message: &str) {
+    let ran = scene.rlhf(&[&["check"], &SFT[..], &["--format", "concise"]].concat());
+    let output = ran.out + &ran.err;
+    assert!(ran.code != 0 && output.contains("D315") && output.contains(message), "{output}");
+}
+
+#[test]
+fn check_refuses_an_adapter_whose_settings_do_not_fit() {
+    for (key, value, message) in [
+        ("r", json!(5), "adapter_config.json says 5"),
+        ("use_dora", json!(true), "has no magnitudes"),
+        ("init_lora_weights", json!("olora"), "changed its quantized base"),
+        ("base_model_name_or_path", Value::Null, "no `base_model_name_or_path`"),
+        ("base_model_name_or_path", json!("../adapter"), "is an adapter as well"),
+    ] {
+        let scene = on_nf4();
+        set(&scene, ADAPTER_CONFIG, key, value);
+        assert_check_refuses(&scene, message);
+    }
+}
+
+#[test]
+fn check_refuses_tensors_that_do_not_fit() {
+    assert_check_refuses(&scene("llama-tied-gqa", "adapters/on-nf4"), "has shape [2, 64]; its base implies");
+
+    let base = "model/model.safetensors";
+    for (scene, file, old, new, message) in [
+        (on_nf4(), ADAPTER_WEIGHTS, "layers.1.", "layers.7.", "adapts `model.layers.7."),
+        (on_nf4(), ADAPTER_WEIGHTS, "lora_B", "lora_E", "is not supported"),
+        (on_tower(), ADAPTER_WEIGHTS, "blocks.1.", "blocks.7.", "adapts `visual.blocks.7."),
+        (on_tower(), ADAPTER_WEIGHTS, "linear_fc2", "linear_fc1", "its base implies"),
+        (on_nf4(), base, "nested_absmax", "nested_absmin", "nested_absmax` with 1 elements"),
+        (on_nf4(), base, r#""blocksize": 64"#, r#""blocksize": 32"#, "absmax` with 128 elements"),
+        (on_nf4(), base, r#""blocksize": 64"#, r#""blocksize":  0"#, "does not describe an NF4 matrix"),
+    ] {
+        replace(&scene, file, old, new);
+        assert_check_refuses(&scene, message);
+    }
+}
+
+#[test]
+fn check_refuses_a_truncated_adapter() {
+    let scene = on_nf4();
+    let bytes = scene.bytes(ADAPTER_WEIGHTS);
+    fs::write(scene.path(ADAPTER_WEIGHTS), &bytes[..bytes.len() - 1]).expect("a small file");
+    assert_check_refuses(&scene, "truncated");
+}
+
+#[test]
+fn nf4_base_implies_bits_4_unless_its_adapter_is_merged() {
+    let scene = on_nf4();
+    let runs: [(&str, &[&str]); 3] =
+        [("implied", &["lora=2"]), ("wide", &["lora=2", "bits=16"]), ("merged", &["lora=1"])];
+    let nll = runs.map(|(out, settings)| {
+        scene.train(&[&SFT[..], settings, &["--out", out]].concat());
+        assert_eq!(scene.exists(&format!("{out}/policy-adapter/adapter_training.json")), out == "implied");
+        scene.metrics(out, "step")[0]["metrics"]["nll"].as_f64().expect("a loss")
+    });
+    assert!(nll.iter().all(|loss| (loss - nll[0]).abs() < 1e-5), "{nll:?}");
+
+    // Of 12 × 64 × 64 weights in the layers, the checkpoint keeps a quarter dense. The others shrink from 256 to 36 bytes a block.
+    let weights =
+        |out| read_json(&scene, &format!("{out}/forecast.json"))["memory"][0]["weights"].as_u64().expect("bytes");
+    let saved_blocks = (weights("wide") - weights("implied")) / (256 - 36);
+    assert!((9 * 64..10 * 64).contains(&saved_blocks), "{saved_blocks}");
+}
