@@ -22,6 +22,8 @@ use crate::{Error, Result, files};
 pub struct Adapter {
     /// The base checkpoint, if named: a hub id or a path.
     pub base: Option<String>,
+    /// The branch, tag or commit of the base, if that is on the hub.
+    pub revision: Option<String>,
     /// The initialisation before training.
     pub init: AdapterInit,
     /// Whether each row of an adapted weight has a learned magnitude (DoRA: Liu et al., 2024, arXiv:2402.09353).
@@ -180,8 +182,12 @@ impl Adapter {
             return unsupported(&format!("LoRA with `{key}`"));
         }
 
+        // Old versions of Unsloth wrote their own name, which is no revision. Left unread, it is reported as unused.
+        let revision = if json["revision"] == "unsloth" { None } else { fields.text("revision")? };
+
         Ok(Adapter {
             base: fields.text("base_model_name_or_path")?.filter(|name| !name.is_empty()).map(str::to_string),
+            revision: revision.filter(|name| !name.is_empty()).map(str::to_string),
             init: init(&fields)?,
             is_dora: fields.bool_or("use_dora", false)?,
             training: None,

@@ -62,6 +62,11 @@ pub fn untouched() -> impl Iterator<Item = &'static str> {
     TEXT.into_iter().chain(PROCESSOR).chain(OTHER_TOOLS)
 }
 
+/// Whether a folder is a revision of a repository in the hub's cache.
+pub fn is_snapshot(dir: &Path) -> bool {
+    dir.parent().is_some_and(|parent| parent.ends_with("snapshots"))
+}
+
 /// Whether a folder has the settings of an image processor.
 pub fn has_image_processor(dir: &Path) -> bool {
     PROCESSOR.iter().any(|name| dir.join(name).is_file())

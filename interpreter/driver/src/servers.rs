@@ -75,7 +75,8 @@ impl ServerCommand {
         let lora_rank =
             lora_rank.and_then(|lora_rank| LORA_RANKS.into_iter().find(|supported| lora_rank <= *supported));
 
-        let name = quoted(&rlhf_hub::portable_name(checkpoint, folder));
+        let (name, revision) = rlhf_hub::portable_name(checkpoint, folder);
+        let name = quoted(&name);
         let mut words: Vec<String> = vec![];
         match engine.kind {
             EngineKind::Vllm => {
@@ -99,6 +100,7 @@ impl ServerCommand {
                 }
             }
         }
+        words.extend(revision.map(|revision| format!("--revision {}", quoted(&revision))));
         words.extend(lora_rank.map(|lora_rank| format!("--enable-lora --max-lora-rank {lora_rank}")));
         words.push(match work::dtype(graph, model, dtype.unwrap_or(Dtype::Bf16)) {
             Dtype::F32 => "--dtype float32".into(),

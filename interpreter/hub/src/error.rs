@@ -73,8 +73,11 @@ impl HubError {
                 HubError::permanent(format!("this {noun} is gated: {text}")).help(help)
             }
             ("RevisionNotFound", _) => {
-                HubError::permanent(format!("{endpoint} has no revision `{}` of it", name.revision))
-                    .help(format!("its branches and tags are at {page}/tree/main"))
+                let message = format!("{endpoint} has no revision `{}` of it", name.revision);
+                let help = format!(
+                    "its branches and tags are at {page}/tree/main; an adapter names one as `revision` in adapter_config.json"
+                );
+                HubError { lacks_files: true, ..HubError::permanent(message).help(help) }
             }
             ("EntryNotFound", _) => HubError::permanent(format!("{url} was not found")),
             (_, 401) if token.is_some() && code != "RepoNotFound" => {

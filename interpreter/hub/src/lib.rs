@@ -183,7 +183,7 @@ pub fn adapter(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
 
 /// Returns the name of the checkpoint under the adapter in `dir`.
 pub fn adapter_base(dir: &Path, folder: &Path) -> Result<String, Error> {
-    let base = adapter::base(dir)?;
+    let base = adapter::base(dir, folder)?;
     if adapter(&base, folder).is_some() {
         let error = Error::new(format!("the base `{base}` is an adapter as well"));
         return Err(error.help("merge that one into its base first"));

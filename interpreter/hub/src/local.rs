@@ -20,12 +20,17 @@ pub fn local_config(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     base.as_deref().into_iter().chain([checkpoint]).find_map(|name| folder_with_file(name, folder, "config.json"))
 }
 
-/// The name under which another program loads a checkpoint, or an adapter's base: an absolute path, or a hub id.
-pub fn portable_name(checkpoint: &str, folder: &Path) -> String {
-    let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir).ok());
+/// The name under which another program loads a checkpoint, or an adapter's base: an absolute path, or a hub id. The second value
+/// is the revision of a hub id that names one.
+pub fn portable_name(checkpoint: &str, folder: &Path) -> (String, Option<String>) {
+    let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir, folder).ok());
     let name = base.as_deref().unwrap_or(checkpoint);
     let path = files::find(folder, name).and_then(|path| std::path::absolute(path).ok());
-    path.map_or(name.into(), |path| path.display().to_string())
+    match (path, name.split_once('@')) {
+        (Some(path), _) => (path.display().to_string(), None),
+        (None, Some((id, revision))) if !is_path(name) => (id.into(), Some(revision.into())),
+        (None, _) => (name.into(), None),
+    }
 }
 
 /// Returns the checkpoint's directory or cached snapshot, if it has `file`. `folder` is the program's folder.

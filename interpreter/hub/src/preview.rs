@@ -39,7 +39,7 @@ impl HubModel {
             let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
                 continue;
             };
-            let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir).ok());
+            let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir, folder).ok());
             let id = base.unwrap_or_else(|| checkpoint.into());
 
             let parts = Parts::of(model);

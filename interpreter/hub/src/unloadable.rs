@@ -15,7 +15,7 @@ pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     // The error names the file's path, which says little for a model in the cache. Parsing the JSON again gives the
     // error without the path, so that it can name the hub id instead.
     if super::is_id(checkpoint, Path::new("."))
-        && is_snapshot(dir)
+        && files::is_snapshot(dir)
         && let Err(without_path) = Config::from_json(&json)
     {
         error = without_path.context(&format!("`{checkpoint}`"));
@@ -49,10 +49,6 @@ fn load_error(dir: &Path) -> Option<(Error, Value)> {
         return None;
     }
     Some((Config::load(dir).err()?, json.unwrap_or_default()))
-}
-
-fn is_snapshot(dir: &Path) -> bool {
-    dir.parent().is_some_and(|parent| parent.ends_with("snapshots"))
 }
 
 /// Suggests a reward declaration for a sequence classifier, with its positive label or else its last.

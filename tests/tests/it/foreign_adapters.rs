@@ -117,3 +117,35 @@ fn nf4_base_implies_bits_4_unless_its_adapter_is_merged() {
     let saved_blocks = (weights("wide") - weights("implied")) / (256 - 36);
     assert!((9 * 64..10 * 64).contains(&saved_blocks), "{saved_blocks}");
 }
+
+#[test]
+fn revision_selects_the_base_of_an_adapter_and_is_saved_again() {
+    // A cached repository whose `v1` is the scene's model, and whose `main` differs.
+    let scene = on_nf4();
+    for (revision, commit) in [("v1", "old"), ("main", "new")] {
+        scene.write(&format!("hub/models--org--base/refs/{revision}"), commit);
+        let snapshot = scene.path("hub/models--org--base/snapshots").join(commit);
+        fs::create_dir_all(&snapshot).expect("a folder");
+        for file in fs::read_dir(scene.path("model")).expect("a folder").flatten() {
+            fs::copy(file.path(), snapshot.join(file.file_name())).expect("a small file");
+        }
+    }
+    set(&scene, "hub/models--org--base/snapshots/new/config.json", "rms_norm_eps", json!(0.5));
+
+    let runs = [("local", "../model", "v1"), ("tagged", "org/base", "v1"), ("unsloth", "org/base", "unsloth")];
+    let [local, tagged, unsloth] = runs.map(|(out, base, revision)| {
+        set(&scene, ADAPTER_CONFIG, "base_model_name_or_path", json!(base));
+        set(&scene, ADAPTER_CONFIG, "revision", json!(revision));
+        let ran = scene.train(&[&SFT[..], &["lora=2", "--out", out]].concat());
+
+        let used_revision = (out == "tagged").then_some(revision);
+        assert_eq!(ran.err.contains("`revision:"), used_revision.is_none(), "{}", ran.err);
+        assert_eq!(read_json(&scene, &format!("{out}/policy-{ADAPTER_CONFIG}"))["revision"].as_str(), used_revision);
+        scene.metrics(out, "step")[0]["metrics"]["nll"].clone()
+    });
+    assert!(tagged == local && unsloth != local, "{local} {tagged} {unsloth}");
+
+    scene.train(&[&["sft", "base=org/base@v1"], &SFT[2..], &["lora=2", "--out", "named"]].concat());
+    let saved = read_json(&scene, "named/policy-adapter/adapter_config.json");
+    assert_eq!([&saved["base_model_name_or_path"], &saved["revision"]], ["org/base", "v1"]);
+}

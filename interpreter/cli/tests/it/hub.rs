@@ -569,3 +569,15 @@ fn etag_cannot_name_a_file_outside_the_cache() {
     assert!(printed(&ran).contains("sent no ETag"), "{}", printed(&ran));
     assert!(!scene.exists("outside"));
 }
+
+#[test]
+fn check_refuses_an_adapter_whose_revision_the_hub_lacks() {
+    let scene = Scene::scripted();
+    let hub = with_model(&scene);
+    hub.fault("/revision/v9", Fault::Status(404, "X-Error-Code: RevisionNotFound\r\n".into()));
+    let config = r#"{"peft_type": "LORA", "base_model_name_or_path": "org/small", "revision": "v9"}"#;
+    scene.write("adapter/adapter_config.json", config);
+
+    let checked = ran(&mut online(&scene, &hub, &["check", "sums.rlhf", "base=./adapter"]));
+    assert!(checked.code != 0 && printed(&checked).contains("has no revision `v9`"), "{checked:?}");
+}

@@ -14,6 +14,8 @@ use crate::{BaseFormat, Config};
 pub struct AdapterBase {
     /// A hub id or an absolute path.
     pub name: String,
+    /// The branch, tag or commit of a hub id.
+    pub revision: Option<String>,
     /// The storage of its matrices during training.
     pub format: BaseFormat,
     /// The changes that a continued adapter makes to its vision tower. They are not trained, and are saved as they were read.
@@ -33,7 +35,7 @@ pub(crate) struct TowerFactors {
 impl AdapterBase {
     /// The unchanged checkpoint of this name.
     pub fn named(name: &str) -> AdapterBase {
-        AdapterBase { name: name.into(), format: BaseFormat::Full, tower: vec![] }
+        AdapterBase { name: name.into(), revision: None, format: BaseFormat::Full, tower: vec![] }
     }
 
     /// The base of the PEFT adapter in `dir`, which a model of shape `whole` continues.
@@ -47,6 +49,7 @@ impl AdapterBase {
 
         Ok(AdapterBase {
             name: peft.adapter.base.clone().unwrap_or_default(),
+            revision: peft.adapter.revision.clone(),
             format: if peft.adapter.is_on_nf4() { BaseFormat::Nf4 } else { BaseFormat::Full },
             tower,
         })

@@ -295,6 +295,9 @@ impl AdapterMap {
             "inference_mode": true,
         });
 
+        if let Some(revision) = &base.revision {
+            config["revision"] = revision.as_str().into();
+        }
         if self.has_tied_head() && !tables.is_empty() {
             config["ensure_weight_tying"] = true.into();
         }

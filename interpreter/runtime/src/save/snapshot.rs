@@ -260,6 +260,10 @@ pub(super) fn adapters_base(setup: &Setup, id: ModelId) -> Result<AdapterBase> {
     let is_beside_adapter = start.is_some_and(|(dir, _)| dir.join(&base.name).is_dir());
     if is_beside_adapter || base.name.starts_with('~') || files::find(Path::new(&job.base), &base.name).is_some() {
         base.name = absolute(Path::new(&job.checkpoints[id.0 as usize]))?;
+        base.revision = None;
+    } else if let Some((id, revision)) = base.name.clone().split_once('@') {
+        base.name = id.into();
+        base.revision = Some(revision.into());
     }
     Ok(base)
 }

@@ -105,7 +105,7 @@ fn read_rule(job: &Job, model: ModelId, config: &Config) -> Result<ScoreRule> {
         let (settings, _) = read_json(&dir.join(files::ADAPTER_CONFIG));
         if settings["task_type"] == "SEQ_CLS" {
             // PEFT writes all fields of its configuration, and rlhf only those that it needs.
-            let is_from_peft = settings.get("revision").is_some();
+            let is_from_peft = settings.get("layers_to_transform").is_some();
             let unrecorded = if is_from_peft { ScoreRule::default() } else { EARLIER_RELEASE };
             let (entries, _) = read_json(&dir.join(ScorePosition::ADAPTER_FILE));
             return Ok(recorded_rule(&entries)?.unwrap_or(unrecorded));

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 
 use rlhf_checkpoint::composite::Saved;
+use rlhf_checkpoint::files;
 
 use super::{Checkpoint, VALUE_HEAD, full_name};
 use crate::fault::Result;
@@ -57,6 +58,11 @@ impl Checkpoint {
         if let Some(peft) = &self.peft {
             opened.push(peft.path.clone());
             leftovers.adapter_settings.clone_from(&peft.adapter.unread);
+            if let Some(revision) = &peft.adapter.revision
+                && !files::is_snapshot(&self.dir)
+            {
+                leftovers.adapter_settings.push(format!("revision: {revision:?}"));
+            }
             leftovers.unfilled = peft.unfilled(&self.config);
         }
         leftovers.files = unopened_files(&opened);
