@@ -128,11 +128,13 @@ JOBS = {
     "moe-lora": made_up(
         PROGRAMS / "lora.rlhf",
         {"base": "Qwen3-30B-A3B"},
-        "4 layers of Qwen3-30B-A3B with LoRA of rank 64, GRPO, 8 × 8 responses of up to 512 tokens, tp 2, ep 2",
-        params={"rank": "64", "batch": "8", "limit": "512"},
+        "16 layers of Qwen3-30B-A3B with LoRA of rank 64, GRPO, 2 × 8 responses of up to 128 tokens, tp 2, ep 2",
+        # With short responses, the peak is in the optimizer step, where all buffers of the adapters exist at once.
+        params={"rank": "64", "batch": "2", "limit": "128"},
         flags=("--layout", "t2e2"),
-        layers=4,
+        layers=16,
         gpus=2,
+        mean_length=100,
     ),
     "dapo-deltanet": made_up(
         ALGORITHMS / "dapo.rlhf",
