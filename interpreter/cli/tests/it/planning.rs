@@ -380,3 +380,21 @@ fn plan_uses_f32_on_a_t4_and_says_that_bf16_is_slow() {
     assert_contains(&refusal("t4"), &["P201", "weights 32.1 GB", "no tensor cores"]);
     assert_contains(&refusal("l4"), &["P201", "weights 16.1 GB"]);
 }
+
+#[test]
+fn p201_names_the_memory_of_adapters_and_proposes_smaller_ones_if_that_helps() {
+    let scene = Scene::scripted();
+    scene.write("model/config.json", r#"{"model_type": "qwen3_moe", "num_hidden_layers": 48}"#);
+    let refusal = |targets: &str| {
+        let options = format!("lora: {{ rank: 32, targets: [{targets:?}] }}, optim:");
+        scene.write("lora.rlhf", &scene.read("sums.rlhf").replace("optim:", &options));
+        let ran = scene.rlhf(&["plan", "lora.rlhf", "--on", "1x1:a100-40g"]);
+        Vec::from_iter(ran.err.split_whitespace()).join(" ")
+    };
+
+    for (targets, is_proposed) in [("all-linear", true), ("q_proj", false)] {
+        let message = refusal(targets);
+        assert!(message.contains("P201") && message.contains("adapters take"), "{message}");
+        assert_eq!(message.contains("a lower `rank:` or with only attention in `targets:`"), is_proposed, "{message}");
+    }
+}
