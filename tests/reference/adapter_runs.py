@@ -55,6 +55,8 @@ FROM_PEFT = [
     ("mixtral", {"target_modules": ["q_proj"], "target_parameters": [*EXPERTS, "mlp.gate.weight"]}, True),
     ("gpt-neox", {"target_modules": ["query_key_value", "dense"], "lora_bias": True}, False),
     ("qwen3-5-moe", {"target_modules": [], "target_parameters": EXPERTS[:1], "use_rslora": True}, True),
+    ("gemma4-vision", {"target_modules": "all-linear"}, True),
+    ("qwen4", {"target_modules": "all-linear"}, True),
     ("qwen3-5-moe-vision", {"target_modules": ["q_proj"], "target_parameters": EXPERTS[1:]}, True),
     ("glm4-moe", {"target_modules": USUAL}, False),
     ("gpt-neox", {"target_modules": "all-linear", "alpha_pattern": {"dense": 11}}, True),
@@ -212,7 +214,7 @@ def checks(takes_all):
         *((saved_and_continued, *case) for case in (TARGETS if takes_all else TARGETS[2:3])),
         *((other_options, "qwen3", *way) for way in some(ways)),
         *((from_peft, *case) for case in (FROM_PEFT if takes_all else FROM_PEFT[:2])),
-        *((on_four_bits, name) for name in some(["qwen3", "gpt2", "qwen3-5-moe"])),
+        *((on_four_bits, name) for name in some(["qwen3", "gpt2", "qwen3-5-moe", "gemma4", "qwen4-moe"])),
         (merged_in_bf16, "qwen3"),
     ]
 

@@ -17,7 +17,7 @@ FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
     "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl", "seed_oss",
     "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3", "granite", "gpt_oss", "deepseek_v3",
-    "glm4_moe_lite",
+    "glm4_moe_lite", "gemma4_text", "gemma4", "gemma4_unified_text", "qwen4_text", "qwen4_moe_text", "qwen4", "qwen4_moe",
 ]
 DENSE_GRANITE = {"model_type": "granitemoehybrid", "num_local_experts": 0, "layer_types": ["attention"] * 32}
 SLIDING = {"use_sliding_window": True}
@@ -36,6 +36,11 @@ MORE: list[dict[str, Any]] = [
     {"model_type": "smollm3", "no_rope_layer_interval": 3, "sliding_window": 64} | SLIDING,
     {"model_type": "mistral3", "tie_word_embeddings": True, "text_config": {"hidden_size": 1024}},
     {"model_type": "qwen2_5_vl", "num_hidden_layers": 3, "rope_scaling": {"type": "mrope", "mrope_section": [16, 24, 24]}},
+    {
+        "model_type": "qwen4_exp_text", "indexer_n_heads": 4, "indexer_kv_heads": 1, "indexer_head_dim": 256,
+        "indexer_budget": 2048, "indexer_compress_ratio": 4,
+    },
+    {"model_type": "gemma4_text", "num_hidden_layers": 8},
     {"model_type": "llama", "rope_theta": 5e5, "hidden_size": 2048},
     {
         "model_type": "phi3",
@@ -60,7 +65,9 @@ def rope(config: PretrainedConfig, layer: int) -> list[float] | None:
         return None
     if "full_attention" in options:
         options = options[config.layer_types[layer]]
-    width = either(config, "head_dim") or config.hidden_size // config.num_attention_heads
+    width = either(config.per_layer_config[layer], "head_dim") or config.hidden_size // config.num_attention_heads
+    if options["rope_type"] == "proportional":
+        return [options["rope_theta"], width]
     return [options["rope_theta"], int(width * options.get("partial_rotary_factor", 1.0))]
 
 
@@ -98,7 +105,7 @@ def values(whole: PretrainedConfig) -> dict[str, Any]:
         "layers": config.num_hidden_layers,
         "heads": heads,
         "kv_heads": either(config, "num_key_value_heads") or heads,
-        "head_dim": either(config, "head_dim") or hidden // heads,
+        "head_dim": either(config.per_layer_config[0], "head_dim") or hidden // heads,
         "positions": positions(config),
         "biases": biases(config),
         "eps": either(config, "rms_norm_eps", "layer_norm_eps", "layer_norm_epsilon"),

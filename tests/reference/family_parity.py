@@ -80,6 +80,29 @@ GRANITE = GROUPED | dict(
     embedding_multiplier=3.0, attention_multiplier=0.2, residual_multiplier=0.3, logits_scaling=1.7, rms_norm_eps=0.05
 )
 MLA = SMALL | MOE | dict(num_key_value_heads=4, n_routed_experts=8, kv_lora_rank=8, qk_rope_head_dim=4, qk_nope_head_dim=6)
+# As E2B: per-layer embeddings, wider heads in full attention, and layers that share keys and values. Scores are not
+# scaled, so with a small epsilon the norms of these narrow heads magnify rounding: transformers in bf16 is 40 % off.
+GEMMA4 = GROUPED | dict(
+    num_hidden_layers=7, head_dim=4, global_head_dim=8, sliding_window=7, num_kv_shared_layers=3, use_double_wide_mlp=True,
+    layer_types=["sliding_attention", "full_attention"] * 3 + ["full_attention"], intermediate_size=12, rms_norm_eps=0.3,
+    hidden_size_per_layer_input=4, vocab_size_per_layer_input=48, final_logit_softcapping=3.0, initializer_range=0.2,
+)
+# As 31B: full attention has fewer heads, whose values come from the keys' projection.
+GEMMA4_LARGE = SMALL | dict(
+    num_hidden_layers=4, head_dim=4, num_key_value_heads=4, global_head_dim=8, num_global_key_value_heads=1, attention_k_eq_v=True,
+    sliding_window=7, layer_types=["sliding_attention", "full_attention"] * 2, use_bidirectional_attention="vision",
+    rms_norm_eps=0.3, initializer_range=0.2,
+)
+# The indexer has many heads, so that no two blocks have a score of 0, between which transformers' choice is arbitrary.
+QWEN4 = QWEN3_5 | dict(
+    layer_types=["linear_attention", "indexed_attention"] * 2, hc_lowrank=4, indexer_n_heads=16, indexer_kv_heads=1,
+    indexer_head_dim=8, indexer_budget=8, indexer_compress_ratio=4,
+    rope_parameters=dict(rope_type="default", rope_theta=100.0, partial_rotary_factor=0.5, mrope_section=[1, 1, 0]),
+)
+QWEN4_MOE = QWEN4 | MOE | dict(
+    num_experts=4, shared_expert_intermediate_size=10, output_gate_type="sigmoid", indexer_budget=6, indexer_compress_ratio=3,
+    ple_layer_ids=[1, 3], heads_per_ngram=2, ngram_vocab_size_base=20, split_ngram_parts=3,
+)
 of_type = AutoConfig.for_model
 CONFIGS = {
     "llama-yarn": LlamaConfig(**GROUPED | dict(num_hidden_layers=1, head_dim=8), rope_parameters=YARN),
@@ -180,6 +203,18 @@ CONFIGS = {
         "glm4_moe_lite", **MLA, q_lora_rank=None, v_head_dim=16, mlp_layer_types=["sparse", "dense"], rope_interleave=False,
         attention_bias=True, n_shared_experts=2,
     ),
+    "gemma4": of_type("gemma4_text", **GEMMA4),
+    "gemma4-unified": of_type("gemma4_unified_text", **GEMMA4_LARGE),
+    "gemma4-vision": of_type(
+        "gemma4", text_config=GEMMA4 | dict(num_hidden_layers=2, layer_types=None, num_kv_shared_layers=0, pad_token_id=0),
+        vision_config=TOWER | dict(num_key_value_heads=2, head_dim=4, position_embedding_size=4), initializer_range=0.2,
+    ),
+    "qwen4": of_type("qwen4_text", **QWEN4),
+    "qwen4-moe": of_type("qwen4_moe_text", **QWEN4_MOE),
+    "qwen4-exp": of_type(
+        "qwen4_exp_text", **QWEN4_MOE | dict(num_hidden_layers=2, layer_types=["linear_attention", "full_attention"], ple_layer_ids=[1]),
+        hc_count=2, ngram_size=2, ple_embed_dim=6, ple_conv_kernel_size=2, norm_topk_prob=False,
+    ),
 }
 # Published checkpoints of these have the matrices of all experts stacked.
 STACKED = ["qwen3-5-moe-vision"]
@@ -217,6 +252,9 @@ def gradients(model):
     with torch.no_grad():
         for own, parameter in zip(twin.parameters(), model.parameters()):
             own.copy_(torch.zeros_like(own) if parameter.grad is None else parameter.grad)
+        for name, buffer in twin.named_buffers():
+            if name.endswith("layer_scalar"):
+                buffer.zero_()
     with tempfile.TemporaryDirectory() as folder:
         twin.save_pretrained(folder)
         stored = load_file(Path(folder) / "model.safetensors")
@@ -224,7 +262,7 @@ def gradients(model):
 
 
 def is_vision(name):
-    return any(part in name for part in ("visual.", "vision_tower.", "multi_modal_projector."))
+    return any(part in name for part in ("visual.", "vision_tower.", "multi_modal_projector.", "embed_vision."))
 
 
 def balance(model, sequence):
@@ -252,6 +290,8 @@ def make(name, config, root):
         for buffer_name, buffer in model.named_buffers():
             if buffer_name.endswith("e_score_correction_bias"):
                 buffer.copy_(0.2 * torch.randn(buffer.shape, generator=generator))
+            if buffer_name.endswith("layer_scalar"):
+                buffer.uniform_(0.6, 1.2, generator=generator)
     folder = root / name
     folder.mkdir(parents=True, exist_ok=True)
     for old in folder.iterdir():

@@ -108,6 +108,13 @@ def logp(model, prompt=PROMPT):
     return logits.log_softmax(-1).gather(1, torch.tensor([*ANSWER, END])[:, None])
 
 
+def freeze_tables(model):
+    """rlhf trains neither per-layer nor n-gram embeddings."""
+    for name, parameter in model.named_parameters():
+        if "embed_tokens_per_layer" in name or "ngram_embedding" in name:
+            parameter.requires_grad_(False)
+
+
 def routers(model):
     return [module for name, module in model.named_modules() if name.endswith(("mlp.gate", "mlp.router"))]
 
@@ -131,6 +138,7 @@ def compare(rlhf, fixture, folder, weight=0):
     """The largest difference; that of gradient norms is relative. `weight` is that of the load-balancing loss."""
     program = LANGUAGE.replace("optim:", f"balance: {weight}, optim:") if weight else LANGUAGE
     out, model = run(rlhf, folder, "balanced" if weight else "language", program), load(fixture)
+    freeze_tables(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-5, weight_decay=0)
     gaps = []
     for step, sample in zip(lines(out / "metrics.jsonl"), lines(out / "samples.jsonl"), strict=True):
@@ -150,8 +158,8 @@ def compare(rlhf, fixture, folder, weight=0):
     before, after = (load_file(of / "model.safetensors") for of in (fixture, out / "policy"))
     assert before.keys() == after.keys()
     assert all(torch.equal(before[name], after[name]) for name in before if is_vision(name))
-    # transformers has no classifier of Qwen3.5 with experts.
-    if any(map(is_vision, before)) and "moe" not in fixture.name:
+    # transformers has no classifier of Qwen3.5 with experts, or of Gemma 4.
+    if any(map(is_vision, before)) and fixture.name not in ("qwen3-5-moe-vision", "gemma4-vision"):
         out = run(rlhf, folder, "scalar", SCALAR)
         score = load(out / "judge", AutoModelForSequenceClassification)(
             torch.tensor([[*PROMPT[1:], *ANSWER, END]])

@@ -27,12 +27,24 @@ from vision_models import CONFIGS, write_model
 TOKENS = 4
 SPECIAL = ["<|video_pad|>", "<|im_start|>", "<|im_end|>", "<|vision_start|>", "<|vision_end|>", "<|image_pad|>"]
 SPECIAL += ["<image>", "<fake_token_around_image>", "<global-img>", "<end_of_utterance>"]
-TEMPLATES = {"qwen3_vl_moe": "qwen3_vl", "qwen3_5": "qwen3_5_nothink", "idefics3": "smolvlm"}
+TEMPLATES = {
+    "qwen3_vl_moe": "qwen3_vl",
+    "qwen3_5": "qwen3_5_nothink",
+    "qwen4_moe": "qwen3_5_nothink",
+    "idefics3": "smolvlm",
+}
 PROCESSORS = {
     "idefics3": {"processor_class": "Idefics3Processor", "image_seq_len": 9},
     "qwen2_5_vl": {"processor_class": "Qwen2_5_VLProcessor"},
 }
-LAYOUTS = {"qwen2_5_vl": "d2c2", "qwen3_vl": "p3", "qwen3_vl_moe": "t2sp", "qwen3_5": "d2z3", "idefics3": "t2"}
+LAYOUTS = {
+    "qwen2_5_vl": "d2c2",
+    "qwen3_vl": "p3",
+    "qwen3_vl_moe": "t2sp",
+    "qwen3_5": "d2z3",
+    "qwen4_moe": "p2",
+    "idefics3": "t2",
+}
 # The mode and size of each file. A digit in a name is its EXIF orientation.
 FILES = {
     "rgb.png": ("RGB", 22, 14), "rgb.jpg": ("RGB", 640, 427), "grey.png": ("L", 8, 8), "alpha.png": ("RGBA", 150, 731),
@@ -215,7 +227,9 @@ def tiny(kind, folder):
         loss.backward()
         saved = load(run.out / "policy").state_dict()
         steps = {
-            name: 0 * x if re.search("visual|vision|connector", name) else x.grad / (x.grad.abs() + 0.9)
+            name: 0 * x
+            if re.search("visual|vision|connector|indexer|ngram_embedding", name)
+            else x.grad / (x.grad.abs() + 0.9)
             for name, x in model.named_parameters()
         }
         gap = max((x - steps[name] - saved[name]).abs().max() for name, x in model.named_parameters())

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import torch
-from family_parity import GROUPED, MOE, QWEN3_5
+from family_parity import GROUPED, MOE, QWEN3_5, QWEN4_MOE
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForImageTextToText
 
@@ -28,6 +28,7 @@ CONFIGS = {
     "qwen3_vl": (TEXT | ROPE, DEEPSTACK),
     "qwen3_vl_moe": (TEXT | ROPE | MOE | {"num_experts": 4, "tie_word_embeddings": False}, DEEPSTACK),
     "qwen3_5": (QWEN3_5 | PARTIAL_ROPE | {"head_dim": 16}, QWEN3_TOWER),
+    "qwen4_moe": (QWEN4_MOE | PARTIAL_ROPE | {"head_dim": 16, "indexer_n_heads": 32}, QWEN3_TOWER),
     "idefics3": (
         TEXT | {"model_type": "llama"},
         TOWER | {"num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 13},

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use crate::architecture::{CLASSIFICATION, classification};
 use crate::families::FAMILIES;
-use crate::fields::Fields;
+use crate::fields::{Fields, is_off};
 use crate::vision::families::TowerFamily;
 use crate::{Error, Result};
 
@@ -54,6 +54,14 @@ const GEMMA3: Composite = Composite {
     saved: Saved::Whole,
     decoder_module: LANGUAGE_MODEL,
     tower: None,
+};
+
+const GEMMA4: Composite = Composite {
+    architecture: "Gemma4ForConditionalGeneration",
+    model_type: "gemma4",
+    family: "gemma4_text",
+    others: &["vision_tower", "audio_tower", "embed_vision", "embed_audio", "vision_embedder"],
+    ..GEMMA3
 };
 
 const QWEN3_5: Composite = Composite {
@@ -128,6 +136,26 @@ pub static COMPOSITES: &[Composite] = &[
         family: "qwen3_5_moe_text",
         ..QWEN3_5
     },
+    GEMMA4,
+    Composite {
+        architecture: "Gemma4UnifiedForConditionalGeneration",
+        model_type: "gemma4_unified",
+        family: "gemma4_unified_text",
+        ..GEMMA4
+    },
+    Composite { architecture: "Qwen4ForConditionalGeneration", model_type: "qwen4", family: "qwen4_text", ..QWEN3_5 },
+    Composite {
+        architecture: "Qwen4MoeForConditionalGeneration",
+        model_type: "qwen4_moe",
+        family: "qwen4_moe_text",
+        ..QWEN3_5
+    },
+    Composite {
+        architecture: "Qwen4ExpForConditionalGeneration",
+        model_type: "qwen4_exp",
+        family: "qwen4_exp_text",
+        ..QWEN3_5
+    },
 ];
 
 /// Top-level keys, outside `text_config`, that apply to the decoder.
@@ -162,7 +190,10 @@ impl Composite {
         let inner = outer.object("text_config")?.or(json.as_object());
         config.extend(inner.cloned().unwrap_or_default());
         config.remove("vision_config");
-        for key in SHARED {
+
+        // N-gram embeddings hash the decoder's own end token, and the placeholder of images.
+        let has_ngrams = config.get("ple_layer_ids").is_some_and(|layers| !is_off(layers));
+        for key in SHARED.map(|key| if has_ngrams && key == "eos_token_id" { "image_token_id" } else { key }) {
             if let Some(value) = outer.get(key) {
                 config.insert(key.into(), value.clone());
             }

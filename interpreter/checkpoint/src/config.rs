@@ -1,6 +1,6 @@
 //! A model's configuration, parsed from `config.json` before any weight is read.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -11,12 +11,15 @@ use crate::delta::{self, Delta, DeltaLayers};
 use crate::family::{EmbedScale, Encoding, Family, Heads, QkNorm, QueryScale, Residual, Width, Windows};
 use crate::fields::{Fields, short};
 use crate::files;
-use crate::layers::CustomBlock;
+use crate::kv_heads::{KvHeads, SharedKv};
+use crate::layers::{CustomBlock, Indexer};
 use crate::names::{MlpNames, MtpLayers};
+use crate::ngrams::NgramEmbeddings;
 use crate::quantization::Quantization;
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
+use crate::tables::LayerEmbeddings;
 use crate::vision::Tower;
 use crate::vision::families::unsupported;
 use crate::{Activation, Error, NormKind, Result};
@@ -44,6 +47,18 @@ pub struct Config {
     pub kv_heads: usize,
     /// Head dimension.
     pub head_dim: usize,
+    /// The KV heads of the layers without a sliding window, where `kv_heads` and `head_dim` describe only the others.
+    pub full_attention_heads: Option<KvHeads>,
+    /// The layers that read the keys and values of earlier ones.
+    pub shared_kv: Option<SharedKv>,
+    /// The indexer of each attention layer, if attention is sparse.
+    pub indexer: Option<Indexer>,
+    /// The streams of the residual, if it has several.
+    pub streams: Option<Streams>,
+    pub layer_embeddings: Option<LayerEmbeddings>,
+    pub ngrams: Option<NgramEmbeddings>,
+    /// The checkpoint that holds the [frozen tables](Config::frozen_tables), once it is opened. Without one they are random.
+    pub tables_checkpoint: Option<PathBuf>,
     /// Maximum sequence length, prompt and response together.
     pub positions: usize,
     /// Options of all norms.
@@ -90,6 +105,14 @@ pub struct Config {
     pub head: HeadKind,
     /// Standard deviation of newly initialised weights.
     pub init_range: f64,
+}
+
+/// The streams of a residual with hyper-connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Streams {
+    pub count: usize,
+    /// Rank of the gate by which a block reads them.
+    pub rank: usize,
 }
 
 /// A norm's options, without its weights.
@@ -148,7 +171,8 @@ pub enum Branches {
 }
 
 impl Config {
-    /// Copies the configuration with another number of layers, repeating the pattern of layer types.
+    /// Copies the configuration with another number of layers, repeating the pattern of layer types. Each has its own
+    /// keys and values, and none has n-gram embeddings.
     pub fn with_layers(&self, layers: usize) -> Config {
         fn repeat_to<T: Clone>(per_layer: &mut Vec<T>, layers: usize) {
             *per_layer = per_layer.iter().cycle().take(layers).cloned().collect();
@@ -156,6 +180,8 @@ impl Config {
 
         let mut config = self.clone();
         config.layers = layers;
+        config.shared_kv = None;
+        config.ngrams = None;
         repeat_to(&mut config.windows, layers);
         if let Positions::Rotary(ropes) = &mut config.encoding {
             repeat_to(&mut ropes.of_layer, layers);
@@ -168,6 +194,11 @@ impl Config {
             repeat_to(&mut delta.layers, layers);
         }
         config
+    }
+
+    /// Elements of a token's residual between two layers.
+    pub fn residual_width(&self) -> usize {
+        self.hidden * self.streams.map_or(1, |streams| streams.count)
     }
 
     /// The distinct RoPE configurations of the layers.
@@ -264,8 +295,8 @@ impl Config {
             composite: None,
             tower: Err(unsupported(family.architecture)),
             qk_norm: has_qk_norm.then_some(qk_norm_scope),
-            delta: match family.names.delta {
-                Some(_) => Some(delta::read(&fields, layers, eps)?),
+            delta: match &family.names.delta {
+                Some(names) => Some(delta::read(&fields, names, layers, eps)?),
                 None => None,
             },
             mtp_layers: match family.names.mtp {
@@ -279,6 +310,13 @@ impl Config {
             heads,
             kv_heads,
             head_dim,
+            full_attention_heads: None,
+            shared_kv: None,
+            indexer: None,
+            streams: None,
+            layer_embeddings: None,
+            ngrams: None,
+            tables_checkpoint: None,
             positions,
             norm: Norm { kind: family.norm, eps, offset: family.norm_offset },
             encoding,
@@ -309,7 +347,7 @@ impl Config {
         };
 
         (family.extend)(&mut config, &fields)?;
-        if config.heads.saturating_mul(config.head_dim) > MAX_FEATURES {
+        if config.kv_heads_by_kind().both().iter().any(|heads| config.heads.saturating_mul(heads.dim) > MAX_FEATURES) {
             return Err(Error::new("its sizes describe a model too large for any machine"));
         }
         Ok(config)
@@ -431,7 +469,7 @@ fn query_scale(family: &Family, fields: &Fields, head_dim: usize) -> Result<f64>
     match family.query_scale {
         QueryScale::HeadDim => Ok(standard),
         QueryScale::Optional if fields.bool_or("scale_attn_weights", true)? => Ok(standard),
-        QueryScale::Optional => Ok(1.0),
+        QueryScale::Optional | QueryScale::One => Ok(1.0),
         QueryScale::Config => {
             let scalar = fields.positive("query_pre_attn_scalar")?.unwrap_or(256.0);
             Ok(1.0 / scalar.sqrt())
@@ -469,7 +507,7 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
 
     let slides: Vec<bool> = match (family.windows, fields.list("layer_types")?) {
         (Windows::Never | Windows::All | Windows::AllIfUsed, _) => vec![true; layers],
-        (_, Some(types)) => layer_types(types, layers, "sliding_attention")?,
+        (_, Some(types)) => layer_types(types, layers, "full_attention", "sliding_attention")?,
         (Windows::FromLayer, None) => {
             let first = fields.number("max_window_layers")?.unwrap_or(28.0) as usize;
             (0..layers).map(|i| i >= first).collect()
@@ -484,8 +522,8 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
     Ok(slides.into_iter().map(|s| s.then_some(width)).collect())
 }
 
-/// Parses `layer_types`: whether each layer is of type `other` rather than full attention.
-pub(crate) fn layer_types(types: &[Value], layers: usize, other: &str) -> Result<Vec<bool>> {
+/// Parses `layer_types`: whether each layer is of type `other` rather than `full`, the family's name for full attention.
+pub(crate) fn layer_types(types: &[Value], layers: usize, full: &str, other: &str) -> Result<Vec<bool>> {
     if types.len() != layers {
         return Err(Error::new(format!("`layer_types` lists {} layers; the model has {layers}", types.len())));
     }
@@ -493,11 +531,11 @@ pub(crate) fn layer_types(types: &[Value], layers: usize, other: &str) -> Result
     types
         .iter()
         .map(|kind| match kind.as_str() {
-            Some("full_attention") => Ok(false),
+            Some(kind) if kind == full || kind == "full_attention" => Ok(false),
             Some(kind) if kind == other => Ok(true),
             _ => {
                 let message = format!("`layer_types`: {} is not supported", short(kind));
-                Err(Error::new(message).help(format!("supported: full_attention, {other}")))
+                Err(Error::new(message).help(format!("supported: {full}, {other}")))
             }
         })
         .collect()

@@ -90,11 +90,11 @@ impl Continuation {
                 continue;
             }
 
-            // Any other tensor must be a factor of a linear layer within a decoder layer.
+            // Any other tensor must be a factor of a linear layer of the backbone.
             let is_matrix = tensor.shape.len() == 2;
-            let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
+            let is_head = name.split('.').any(|part| part == SCALAR_HEAD || Table::named(part).is_some());
             let module = match factor {
-                Some((module, _)) if is_matrix && is_in_layer => module,
+                Some((module, _)) if is_matrix && !is_head => module,
                 _ => return merge_because(format!("holds `{name}`")),
             };
 

@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::config::layer_types;
 use crate::fields::Fields;
+use crate::names::DeltaNames;
 
 /// The gated DeltaNet layers of a model.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,6 +29,14 @@ pub struct Delta {
     pub taps: usize,
     /// ε of the RMSNorm on each head's output.
     pub eps: f64,
+    pub output_gate: OutputGate,
+}
+
+/// The activation of the gate that multiplies a gated DeltaNet's normed output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutputGate {
+    Silu,
+    Sigmoid,
 }
 
 impl Delta {
@@ -67,21 +76,15 @@ impl Delta {
     }
 }
 
-/// Sanity limit of sizes, so that their products fit in 64 bits.
-const MAX_SIZE: usize = 1 << 12;
-
-pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLayers> {
-    let size = |key: &str, default: usize| match fields.count(key)?.unwrap_or(default) {
-        size @ ..=MAX_SIZE => Ok(size),
-        size => Err(crate::Error::new(format!("`{key}` should be at most {MAX_SIZE}; it is {size}"))),
-    };
+pub(crate) fn read(fields: &Fields, names: &DeltaNames, layers: usize, eps: f64) -> Result<DeltaLayers> {
     let shape = Delta {
-        key_heads: size("linear_num_key_heads", 16)?,
-        heads: size("linear_num_value_heads", 32)?,
-        key_dim: size("linear_key_head_dim", 128)?,
-        value_dim: size("linear_value_head_dim", 128)?,
-        taps: size("linear_conv_kernel_dim", 4)?,
+        key_heads: fields.small_size("linear_num_key_heads", 16)?,
+        heads: fields.small_size("linear_num_value_heads", 32)?,
+        key_dim: fields.small_size("linear_key_head_dim", 128)?,
+        value_dim: fields.small_size("linear_value_head_dim", 128)?,
+        taps: fields.small_size("linear_conv_kernel_dim", 4)?,
         eps,
+        output_gate: OutputGate::Silu,
     };
 
     if !shape.heads.is_multiple_of(shape.key_heads) {
@@ -96,7 +99,7 @@ pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLaye
 
     let interval = fields.count("full_attention_interval")?.unwrap_or(4);
     let layers = match fields.list("layer_types")? {
-        Some(types) => layer_types(types, layers, "linear_attention")?,
+        Some(types) => layer_types(types, layers, names.attention_type, "linear_attention")?,
         None => (1..=layers).map(|n| n % interval != 0).collect(),
     };
     Ok(DeltaLayers { shape, layers })

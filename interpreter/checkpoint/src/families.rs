@@ -4,7 +4,9 @@
 //! `tests/reference/config_defaults.py` records them for the tests.
 
 mod deepseek;
+mod gemma4;
 mod gpt_oss;
+mod qwen4;
 
 use crate::family::{
     EmbedScale, Encoding, ExpertFields, Family, Flag, Heads, QkNorm, QueryScale, Residual, Router, Scaling,
@@ -471,4 +473,9 @@ pub static FAMILIES: &[Family] = &[
     gpt_oss::GPT_OSS,
     deepseek::DEEPSEEK_V3,
     deepseek::GLM4_MOE_LITE,
+    gemma4::GEMMA4,
+    gemma4::GEMMA4_UNIFIED,
+    qwen4::QWEN4,
+    qwen4::QWEN4_MOE,
+    qwen4::QWEN4_EXP,
 ];

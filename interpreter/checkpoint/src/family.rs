@@ -91,6 +91,8 @@ pub enum QueryScale {
     Config,
     /// 1 / √head_dim, or 1 if `scale_attn_weights` is false.
     Optional,
+    /// No scaling.
+    One,
 }
 
 /// A size in `config.json`.

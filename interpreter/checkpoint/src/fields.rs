@@ -70,6 +70,8 @@ pub(crate) fn is_off(value: &Value) -> bool {
 
 /// Exclusive upper bound of sizes.
 const MAX_SIZE: u64 = 1 << 31;
+/// Sanity limit of sizes whose products must fit in 64 bits.
+const MAX_SMALL_SIZE: usize = 1 << 12;
 
 impl<'a> Fields<'a> {
     pub(crate) fn new(json: &'a Value) -> Self {
@@ -130,6 +132,22 @@ impl<'a> Fields<'a> {
             let count = count.filter(|n| (1..MAX_SIZE).contains(n))?;
             Some(count as usize)
         })
+    }
+
+    /// A non-negative integer, or its default.
+    pub(crate) fn count_or_zero(&self, key: &str, default: usize) -> Result<usize> {
+        match self.get(key) {
+            Some(value) if *value == 0 => Ok(0),
+            _ => Ok(self.count(key)?.unwrap_or(default)),
+        }
+    }
+
+    /// A size of at most [`MAX_SMALL_SIZE`], or its default.
+    pub(crate) fn small_size(&self, key: &str, default: usize) -> Result<usize> {
+        match self.count(key)?.unwrap_or(default) {
+            size @ ..=MAX_SMALL_SIZE => Ok(size),
+            size => Err(Error::new(format!("`{key}` should be at most {MAX_SMALL_SIZE}; it is {size}"))),
+        }
     }
 
     /// A size, or its default.

@@ -18,13 +18,16 @@ pub mod files;
 pub mod generation;
 mod granite;
 pub mod header;
+pub mod kv_heads;
 pub mod layers;
 pub mod names;
+pub mod ngrams;
 pub mod parameters;
 pub mod quantization;
 pub mod rope;
 pub mod routing;
 pub mod shard;
+pub mod tables;
 pub mod targets;
 pub mod vision;
 

@@ -82,6 +82,8 @@ pub struct DeltaNames {
     pub norm: &'static str,
     /// The output projection.
     pub out: &'static str,
+    /// The name of the other layers in `layer_types`.
+    pub attention_type: &'static str,
 }
 
 /// The location of multi-token prediction (MTP) layers in a checkpoint. They are not run.
@@ -105,7 +107,7 @@ pub struct Names {
     /// Learned position embedding, `[positions, hidden]`.
     pub positions: Option<&'static str>,
     /// Final norm, `[hidden]`.
-    pub norm: &'static str,
+    pub norm: Option<&'static str>,
     /// LM head, `[vocabulary, hidden]`; not stored if it is tied to the embedding.
     pub head: &'static str,
     /// Prefix before the layer index.
@@ -130,6 +132,8 @@ pub struct Names {
     pub experts: Option<ExpertNames>,
     /// Norm of the MLP's output.
     pub mlp_norm: Option<&'static str>,
+    /// Full name of a buffer that multiplies the layer's output, `[1]`.
+    pub layer_scalar: Option<&'static str>,
     /// Stored layout of a layer's matrices.
     pub matrices: Form,
     /// Buffers that some checkpoints store; they are not loaded.
@@ -142,7 +146,7 @@ const LLAMA: Names = Names {
     body: "model.",
     embed: "model.embed_tokens",
     positions: None,
-    norm: "model.norm",
+    norm: Some("model.norm"),
     head: "lm_head",
     layer: "model.layers.",
     input_norm: Some("input_layernorm"),
@@ -155,6 +159,7 @@ const LLAMA: Names = Names {
     mlp: MlpNames::Gated(["mlp.gate_proj", "mlp.up_proj", "mlp.down_proj"]),
     experts: None,
     mlp_norm: None,
+    layer_scalar: None,
     matrices: Form::Plain,
     ignored: &["rotary_emb.inv_freq"],
     mtp: MtpLayers::Absent,
@@ -177,6 +182,8 @@ pub(crate) static GEMMA2_NAMES: Names = GEMMA2;
 
 pub(crate) static GEMMA3_NAMES: Names = Names { qk_norm: QWEN3.qk_norm, ..GEMMA2 };
 
+pub(crate) static GEMMA4_NAMES: Names = Names { qk_norm: QWEN3.qk_norm, layer_scalar: Some("layer_scalar"), ..GEMMA2 };
+
 pub(crate) static PHI3_NAMES: Names = Names {
     qkv: QkvNames::Fused("self_attn.qkv_proj"),
     mlp: MlpNames::FusedGated(["mlp.gate_up_proj", "mlp.down_proj"]),
@@ -190,7 +197,7 @@ pub(crate) static GPT2_NAMES: Names = Names {
     body: "transformer.",
     embed: "transformer.wte",
     positions: Some("transformer.wpe"),
-    norm: "transformer.ln_f",
+    norm: Some("transformer.ln_f"),
     layer: "transformer.h.",
     input_norm: Some("ln_1"),
     qkv: QkvNames::Fused("attn.c_attn"),
@@ -205,7 +212,7 @@ pub(crate) static GPT2_NAMES: Names = Names {
 pub(crate) static GPT_NEOX_NAMES: Names = Names {
     body: "gpt_neox.",
     embed: "gpt_neox.embed_in",
-    norm: "gpt_neox.final_layer_norm",
+    norm: Some("gpt_neox.final_layer_norm"),
     head: "embed_out",
     layer: "gpt_neox.layers.",
     qkv: QkvNames::Interleaved("attention.query_key_value"),
@@ -237,16 +244,19 @@ const QWEN_EXPERTS: ExpertNames = ExpertNames {
 
 pub(crate) static QWEN3_MOE_NAMES: Names = Names { experts: Some(QWEN_EXPERTS), ..QWEN3 };
 
-pub(crate) static QWEN3_5_NAMES: Names = Names {
+const QWEN_DELTA: DeltaNames = DeltaNames {
+    inputs: ["linear_attn.in_proj_qkv", "linear_attn.in_proj_z", "linear_attn.in_proj_b", "linear_attn.in_proj_a"],
+    conv1d: "linear_attn.conv1d",
+    a_log: "linear_attn.A_log",
+    dt_bias: "linear_attn.dt_bias",
+    norm: "linear_attn.norm",
+    out: "linear_attn.out_proj",
+    attention_type: "full_attention",
+};
+
+const QWEN3_5: Names = Names {
     qkv: QkvNames::Gated(["self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"]),
-    delta: Some(DeltaNames {
-        inputs: ["linear_attn.in_proj_qkv", "linear_attn.in_proj_z", "linear_attn.in_proj_b", "linear_attn.in_proj_a"],
-        conv1d: "linear_attn.conv1d",
-        a_log: "linear_attn.A_log",
-        dt_bias: "linear_attn.dt_bias",
-        norm: "linear_attn.norm",
-        out: "linear_attn.out_proj",
-    }),
+    delta: Some(QWEN_DELTA),
     experts: Some(ExpertNames {
         shared: Some("mlp.shared_expert."),
         shared_gate: Some("mlp.shared_expert_gate"),
@@ -255,6 +265,17 @@ pub(crate) static QWEN3_5_NAMES: Names = Names {
     }),
     mtp: MtpLayers::Prefix("mtp."),
     ..QWEN3
+};
+
+pub(crate) static QWEN3_5_NAMES: Names = QWEN3_5;
+
+/// The mixing of the residual streams has the norms.
+pub(crate) static QWEN4_NAMES: Names = Names {
+    norm: None,
+    input_norm: None,
+    post_norm: None,
+    delta: Some(DeltaNames { attention_type: "indexed_attention", ..QWEN_DELTA }),
+    ..QWEN3_5
 };
 
 pub(crate) static GLM4_MOE_NAMES: Names = Names {

@@ -39,13 +39,15 @@ impl WholeParameter {
         let names = config.family.names;
         let hidden = config.hidden as i64;
         let matrix = |module: &str, rows: usize| Self::plain(format!("{module}.weight"), vec![rows as i64, hidden]);
-        let of_norm = |suffix: &str| Self::plain(format!("{}.{suffix}", names.norm), vec![hidden]);
+        let of_norm = |suffix: &str| names.norm.map(|norm| Self::plain(format!("{norm}.{suffix}"), vec![hidden]));
 
         let mut parameters = vec![matrix(names.embed, config.vocab)];
         parameters.extend(names.positions.map(|module| matrix(module, config.positions)));
         parameters.extend(of_layers(config).flat_map(|(_, fused)| fused));
-        parameters.push(of_norm("weight"));
-        parameters.extend((config.norm.kind == NormKind::Layer).then(|| of_norm("bias")));
+        parameters.extend(of_norm("weight"));
+        if config.norm.kind == NormKind::Layer {
+            parameters.extend(of_norm("bias"));
+        }
         parameters.extend([matrix(names.head, config.vocab), matrix(SCALAR_HEAD, 1)]);
         parameters
     }
@@ -54,11 +56,11 @@ impl WholeParameter {
 /// The tensors that the layers compute with, each with the parameters that it fuses or stacks.
 pub(crate) fn of_layers(config: &Config) -> impl Iterator<Item = (Param, Vec<WholeParameter>)> {
     (0..config.layers).flat_map(move |index| {
-        let layer = format!("{}{index}.", config.family.names.layer);
         Layer::of(config, &ModelShard::WHOLE, index).params.into_iter().map(move |param| {
+            let layer = param.prefix(config.family.names, index);
             let prefixes = match &param.stack {
                 Some(stack) => (0..stack.count).map(|expert| format!("{layer}{}{expert}.", stack.prefix)).collect(),
-                None => vec![layer.clone()],
+                None => vec![layer],
             };
 
             let mut fused = vec![];

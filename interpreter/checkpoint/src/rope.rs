@@ -67,6 +67,13 @@ pub enum RopeScaling {
     },
     /// LongRoPE (Ding et al., 2024): each frequency divided by its own factor.
     LongRope(Vec<f64>),
+    /// p-RoPE (Barbero et al., 2024): only the highest frequencies of a whole head rotate.
+    Proportional {
+        /// The number of frequencies that are not 0.
+        rotated: usize,
+        /// Their divisor.
+        factor: f64,
+    },
 }
 
 const SUPPORTED_TYPES: &str = "supported: default, linear, dynamic, llama3, yarn, longrope";
@@ -88,9 +95,12 @@ pub(crate) fn by_layer(
         });
     };
 
-    // Full and sliding-window layers each have their own options. This call only checks the key's type.
-    fields.object("rope_parameters")?;
-    let by_kind = Fields::new(&fields.0["rope_parameters"]);
+    // Full and sliding-window layers each have their own options.
+    let by_kind = match fields.object("rope_parameters")? {
+        Some(options) => Value::Object(options.clone()),
+        None => serde_json::from_str(family.rope_parameters).expect("the table holds JSON"),
+    };
+    let by_kind = Fields::new(&by_kind);
     let mut full = by_kind.object("full_attention")?.cloned().unwrap_or_default();
     full.extend(fields.object("rope_scaling")?.cloned().unwrap_or_default());
     let full = json!({ "rope_parameters": full, "rope_theta": fields.get("rope_theta") });
@@ -156,8 +166,18 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         Ok(None)
     };
     let theta = lookup(&["rope_theta", "rotary_emb_base"])?.unwrap_or(family.theta);
+    let kind = match options.text("rope_type")? {
+        Some(kind) => kind,
+        None => options.text("type")?.unwrap_or("default"),
+    };
 
     let fraction = lookup(&["partial_rotary_factor"])?;
+    if kind == "proportional" && matches!(family.encoding, Encoding::RotaryByWindow(_)) && head_dim.is_multiple_of(2) {
+        let rotated = (fraction.unwrap_or(1.0) * head_dim as f64) as usize / 2;
+        let scaling = RopeScaling::Proportional { rotated, factor: options.positive("factor")?.unwrap_or(1.0) };
+        return Ok(Rope { width: head_dim, theta, scaling, attention: 1.0, limit: None });
+    }
+
     let fraction = match family.encoding {
         Encoding::PartialRotary(legacy_key, default) => match fraction {
             Some(fraction) => fraction,
@@ -182,10 +202,6 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     let key = "original_max_position_embeddings";
     let outer_length = fields.positive(key)?;
     let inner_length = options.positive(key)?;
-    let kind = match options.text("rope_type")? {
-        Some(kind) => kind,
-        None => options.text("type")?.unwrap_or("default"),
-    };
     let (kind, original) = match family.scaling {
         Scaling::Named | Scaling::ScaledQueries => (kind, inner_length.or(outer_length).unwrap_or(positions as f64)),
         Scaling::LongRope(default) => {
@@ -309,6 +325,8 @@ impl RopeScaling {
                 ramp * plain / factor + (1.0 - ramp) * plain
             }
             RopeScaling::LongRope(factors) => plain / factors[i],
+            RopeScaling::Proportional { rotated, factor } if i < *rotated => plain / factor,
+            RopeScaling::Proportional { .. } => 0.0,
         }
     }
 }

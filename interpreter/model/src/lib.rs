@@ -31,6 +31,7 @@ use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
 use fault::{Code, Fault, FaultKind, Result};
+use io::host_table::HostTable;
 use lora::adapted::LocalAdapters;
 use ops::linear::{Matrix, Weight};
 use parallel::zero::{Storage, ZeroShards};
@@ -196,6 +197,7 @@ pub struct Model {
     rounding: Rounding,
     f32_residual: bool,
     tower: Option<Arc<VisionTower>>,
+    host_tables: Arc<[HostTable]>,
 }
 
 impl Model {
@@ -223,7 +225,13 @@ impl Model {
 
     /// A shard whose parameters are uninitialised.
     pub fn blank(whole: &Config, dtype: Dtype, part: &ModelPart) -> Result<Model> {
-        let mixers = rlhf_plan::shape::ModelShape::of(whole).ok().and_then(|shape| shape.mixers);
+        let shape = rlhf_plan::shape::ModelShape::of(whole).ok();
+        if part.shard.pp.count > 1 && shape.is_some_and(|shape| !shape.allows_pipeline()) {
+            let message =
+                format!("`pp: {}` cannot divide the layers of {}", part.shard.pp.count, whole.family.architecture);
+            return Err(Fault::code(Code::UnevenStages, message));
+        }
+        let mixers = shape.and_then(|shape| shape.mixers);
         if mixers.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
             return Err(Fault::code(
                 Code::HeadsNotDivisible,
@@ -257,6 +265,7 @@ impl Model {
             rounding: part.rounding,
             f32_residual: part.f32_residual,
             tower: part.tower.clone(),
+            host_tables: HostTable::open_all(whole)?.into(),
             groups: part.groups.clone(),
             layout: Arc::new(layout),
             zero_shards,
@@ -288,6 +297,7 @@ impl Model {
             rounding: self.rounding,
             f32_residual: self.f32_residual,
             tower: self.tower.clone(),
+            host_tables: self.host_tables.clone(),
             groups: self.groups.clone(),
             layout: self.layout.clone(),
             zero_shards,

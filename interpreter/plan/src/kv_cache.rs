@@ -1,5 +1,6 @@
 //! Sizes of the KV cache that the planner and the runtime agree on.
 
+use rlhf_checkpoint::kv_heads::{ByAttention, KvHeads};
 use serde::{Deserialize, Serialize};
 
 /// Tokens of a page on CPUs, and of the smallest one on GPUs.
@@ -12,6 +13,9 @@ pub const ROUND: usize = 8;
 
 /// Tokens of a prefill chunk of one response on a GPU.
 pub const GPU_CHUNK_TOKENS: usize = 2048;
+
+/// Elements of the keys that a decode step of sparse attention gathers at a time on a GPU, unless one row has more.
+pub const GATHERED_KEY_ELEMENTS: usize = 1 << 26;
 
 /// A prompt stays cached until its slowest response ends. So more prompts are cached than if each group ended together,
 /// by up to this factor.
@@ -65,7 +69,34 @@ pub struct LayerGroups {
     layers: CachedLayers,
 }
 
-/// The attention layers of a pipeline stage.
+/// The width of a layer of the cache. Where full attention and sliding windows have different heads, it is the larger of the
+/// two, and several layers of the narrower kind share it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheWidth {
+    /// Elements of a token's keys.
+    pub elements: usize,
+    /// The number of layers that fit in this width.
+    pub layers: ByAttention<usize>,
+}
+
+impl CacheWidth {
+    /// The width on each of `tp` ranks.
+    pub fn new(heads: ByAttention<KvHeads>, tp: usize) -> CacheWidth {
+        let [full, windowed] = heads.both().map(|heads| heads.count.div_ceil(tp).saturating_mul(heads.dim).max(1));
+        let elements = full.max(windowed).next_multiple_of(heads.full.dim.max(1));
+        CacheWidth { elements, layers: ByAttention { full: elements / full, windowed: elements / windowed } }
+    }
+
+    /// The layers of the cache that hold so many layers of the model.
+    pub fn pack(&self, layers: ByAttention<usize>) -> ByAttention<usize> {
+        ByAttention {
+            full: layers.full.div_ceil(self.layers.full),
+            windowed: layers.windowed.div_ceil(self.layers.windowed),
+        }
+    }
+}
+
+/// The attention layers of a pipeline stage, in units of [`CacheWidth`].
 #[derive(Clone, Copy, Debug)]
 pub struct CachedLayers {
     /// The number of layers that defines the unit of [`CacheSize::tokens`]: one token there is the keys and values of

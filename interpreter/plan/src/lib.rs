@@ -12,6 +12,7 @@ pub mod eval_row;
 mod iteration_overlap;
 pub mod job;
 pub mod kv_cache;
+pub mod layer_extras;
 pub mod layout;
 pub mod logits;
 mod lower;

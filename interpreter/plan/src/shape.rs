@@ -2,13 +2,15 @@
 
 use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::config::Positions;
+use rlhf_checkpoint::kv_heads::{ByAttention, KvHeads};
 use rlhf_checkpoint::layers::{Layer, NormOp, Op, Output, Role};
 use rlhf_checkpoint::{Config, NormKind};
 use rlhf_graph::Model;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::kv_cache::CachedLayers;
+use crate::kv_cache::{CacheWidth, CachedLayers};
+use crate::layer_extras::LayerExtras;
 use crate::layout::Layout;
 use crate::tower::TowerShape;
 
@@ -25,7 +27,7 @@ pub struct ModelShape {
     pub kv_heads: u64,
     /// Width of one head.
     pub head_dim: u64,
-    /// Width of the MLP; in an MoE, of all experts of a token together.
+    /// Mean width of the MLP; in an MoE, of all experts of a token together.
     pub intermediate: u64,
     /// Experts of an MoE layer; 0 for a dense model.
     pub experts: u64,
@@ -88,6 +90,8 @@ pub struct PassShape {
     pub latent: Option<u64>,
     /// The vision tower, if the program has images.
     pub tower: Option<TowerShape>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extras: Option<LayerExtras>,
 }
 
 /// Sizes of token mixers that head counts do not determine: gated DeltaNet, MLA, or QK norms over all heads.
@@ -116,6 +120,8 @@ struct LayerTotals {
     mixers: u64,
     mixer_vectors: u64,
     mlps: u64,
+    /// Intermediate sizes of the dense MLPs.
+    mlp_widths: u64,
     routed: u64,
     moe_layers: u64,
     /// Columns of the mixers' values.
@@ -133,10 +139,10 @@ struct LayerTotals {
 }
 
 impl LayerTotals {
-    fn of(config: &Config) -> LayerTotals {
+    fn of(config: &Config, layers: &[(Layer, usize)]) -> LayerTotals {
         let mut totals = LayerTotals::default();
-        for (layer, count) in Layer::distinct(config) {
-            totals.add(&layer, count as u64, config.heads);
+        for (layer, count) in layers {
+            totals.add(layer, *count as u64, config.heads);
         }
         totals
     }
@@ -167,12 +173,15 @@ impl LayerTotals {
 
         add(&mut self.post_norms, mixer.post_norm.iter().chain(&mlp.post_norm).count() as u64);
         add(&mut self.moe_layers, matches!(mlp.output, Output::Moe(_)).into());
+        if let Output::Mlp(op) = &mlp.output {
+            add(&mut self.mlp_widths, op.width as u64);
+        }
         mixer.widths[1..].iter().for_each(|width| add(&mut self.values, *width as u64));
 
         for op in layer.ops() {
             // The largest number of tensor-parallel shards that the op allows; `None` for linears and plain attention.
             let parts = match op {
-                Op::Linear(_) => None,
+                Op::Linear(_) | Op::Input(_) | Op::Unfold(_) | Op::Share(_) | Op::ReadShared { .. } => None,
                 Op::Function(..) => Some(heads),
                 Op::Attention(op) => {
                     add(&mut self.attention_layers, 1);
@@ -224,7 +233,8 @@ impl ModelShape {
     pub fn of(config: &Config) -> Result<Self, String> {
         let layers = config.layers as u64;
         let hidden = config.hidden as u64;
-        let totals = LayerTotals::of(config);
+        let distinct = Layer::distinct(config);
+        let totals = LayerTotals::of(config, &distinct);
         let routing = config.routing.as_ref();
         let per_layer = |total: u64| total / layers.max(1);
         let mixers = totals.parts.map(|parts| Mixers {
@@ -243,11 +253,15 @@ impl ModelShape {
             heads: config.heads as u64,
             kv_heads: config.kv_heads as u64,
             head_dim: config.head_dim as u64,
-            intermediate: routing.map_or(config.intermediate, |r| r.width * r.top_k + r.shared) as u64,
+            intermediate: routing.map_or(per_layer(totals.mlp_widths), |r| (r.width * r.top_k + r.shared) as u64),
             experts: routing.map_or(0, |routing| routing.experts as u64),
             mlps: totals.mlps,
             vectors: per_layer(totals.norms.saturating_add(mixer_vectors)),
-            last_norm: if config.norm.kind == NormKind::Layer { 2 * hidden } else { hidden },
+            last_norm: match config.norm.kind {
+                _ if config.family.names.norm.is_none() => 0,
+                NormKind::Layer => 2 * hidden,
+                NormKind::Rms => hidden,
+            },
             places: if config.encoding == Positions::Learned { config.positions as u64 * hidden } else { 0 },
             vocab: config.vocab as u64,
             positions: config.positions as u64,
@@ -269,6 +283,7 @@ impl ModelShape {
                 fused_delta: totals.fused_delta,
                 latent: totals.latent,
                 tower: None,
+                extras: LayerExtras::of(config, &distinct),
                 windowed_layers: totals.attention_layers.min(config.windows.iter().flatten().count() as u64),
                 window: config.windows.iter().flatten().max().map_or(0, |window| *window as u64),
             },
@@ -298,22 +313,52 @@ impl ModelShape {
     /// Whether so many tensor-parallel ranks can shard the token mixers.
     pub fn shares_heads(&self, ranks: u64) -> bool {
         self.heads.is_multiple_of(ranks)
-            && shares(self.kv_heads, ranks)
+            && self.kv_heads_by_kind().both().iter().all(|heads| shares(heads.count as u64, ranks))
             && self.mixers.is_none_or(|mixers| mixers.parts.is_multiple_of(ranks))
     }
 
-    /// Layers with a KV cache.
+    /// Whether a pipeline can divide the layers. Its messages hold the residual, and no value that layers share.
+    pub fn allows_pipeline(&self) -> bool {
+        self.extras().shared_values == 0
+    }
+
+    /// The model's [`LayerExtras`], or those that its other sizes imply.
+    pub fn extras(&self) -> LayerExtras {
+        let windowed = self.passes.windowed_layers;
+        self.passes.extras.unwrap_or_else(|| LayerExtras {
+            residual_width: self.hidden,
+            full_kv_heads: self.kv_heads,
+            full_head_dim: self.head_dim,
+            cached_full_layers: self.attention_layers().saturating_sub(windowed),
+            cached_windowed_layers: windowed,
+            ..LayerExtras::default()
+        })
+    }
+
+    /// The KV heads of the layers with full attention, and of those with a sliding window.
+    pub fn kv_heads_by_kind(&self) -> ByAttention<KvHeads> {
+        let extras = self.extras();
+        ByAttention {
+            full: KvHeads { count: extras.full_kv_heads as usize, dim: extras.full_head_dim as usize },
+            windowed: KvHeads { count: self.kv_heads as usize, dim: self.head_dim as usize },
+        }
+    }
+
+    /// Layers with attention.
     pub fn attention_layers(&self) -> u64 {
         self.mixers.map_or(self.layers, |mixers| mixers.attention_layers)
     }
 
-    /// The attention layers of one of so many pipeline stages, if both kinds are spread evenly.
-    pub fn cached_layers(&self, stages: usize) -> CachedLayers {
-        let per_stage = |layers: u64| (layers as usize).div_ceil(stages);
+    /// The layers in the KV cache of a rank, if both kinds are spread evenly over the pipeline stages.
+    pub fn cached_layers(&self, layout: &Layout) -> CachedLayers {
+        let extras = self.extras();
+        let layers =
+            ByAttention { full: extras.cached_full_layers as usize, windowed: extras.cached_windowed_layers as usize };
+        let ByAttention { full, windowed } = CacheWidth::new(self.kv_heads_by_kind(), layout.tp).pack(layers);
         CachedLayers {
-            per_token: per_stage(self.attention_layers()),
-            full: per_stage(self.attention_layers() - self.passes.windowed_layers),
-            windowed: per_stage(self.passes.windowed_layers),
+            per_token: (full + windowed).div_ceil(layout.pp),
+            full: full.div_ceil(layout.pp),
+            windowed: windowed.div_ceil(layout.pp),
             window: self.passes.window as usize,
         }
     }
@@ -337,8 +382,9 @@ impl ModelShape {
     pub fn rank_parameters(&self, layout: &Layout) -> [u64; 2] {
         let routed = self.passes.routed_parameters;
         let shards = layout.tp * layout.pp;
+        let copies = self.extras().replicated_parameters.saturating_mul(layout.tp as u64 - 1);
         [
-            (self.parameters() - routed).div_ceil(shards as u64),
+            (self.parameters() - routed).saturating_add(copies).div_ceil(shards as u64),
             routed.div_ceil((shards * layout.expert_replicas()) as u64),
         ]
     }

@@ -6,6 +6,8 @@
 //! As in Flash-Decoding, the work is divided into *splits*: one page of a slot against up to sixteen queries. A first
 //! kernel writes a partial result (a *part*) for each split and row, and a second merges the parts of each row.
 
+use std::borrow::Cow;
+
 use tch::{Device, Kind, Tensor};
 
 use super::{AttentionShape, PageTable, ScoreConfig, TokenSlot};
@@ -53,6 +55,10 @@ pub(super) enum Cores {
 #[derive(Clone, Debug)]
 pub struct PagedLayout {
     shape: AttentionShape,
+    /// The KV heads of a page. Several narrow layers may share a tensor, and then it has those of all.
+    page_heads: usize,
+    /// The layer's first head among them.
+    first_head: usize,
     /// The page table.
     pub pages: PageTable,
 }
@@ -162,7 +168,20 @@ impl PagedLayout {
         for (slot, positions) in capacities.iter().enumerate() {
             pages.reserve(slot, *positions);
         }
-        Ok(PagedLayout { shape, pages })
+        Ok(PagedLayout { shape, page_heads: shape.kv_heads, first_head: 0, pages })
+    }
+
+    /// The layout of the `part`-th of several layers with this shape that share the pages' width.
+    pub fn of_part(&self, shape: AttentionShape, part: usize) -> Cow<'_, PagedLayout> {
+        if part == 0 && (AttentionShape { layers: self.shape.layers, ..shape }) == self.shape {
+            return Cow::Borrowed(self);
+        }
+
+        let width = self.page_heads * self.shape.dim;
+        let fits = width.is_multiple_of(shape.dim) && (part + 1) * shape.kv_heads * shape.dim <= width;
+        assert!(fits, "part {part} of {shape:?} is outside a page of width {width}");
+        let pages = self.pages.clone();
+        Cow::Owned(PagedLayout { shape, page_heads: width / shape.dim, first_head: part * shape.kv_heads, pages })
     }
 
     /// Elements of a layer's keys.
@@ -172,7 +191,7 @@ impl PagedLayout {
 
     /// Elements of a layer's keys in `pages` pages.
     pub fn elements(&self, pages: usize) -> usize {
-        pages * self.shape.kv_heads * self.pages.size() * self.shape.dim
+        pages * self.page_heads * self.pages.size() * self.shape.dim
     }
 
     /// Whether no page is allocated.
@@ -180,7 +199,8 @@ impl PagedLayout {
         self.pages.count() == 0
     }
 
-    pub(crate) fn shape(&self) -> AttentionShape {
+    /// The heads of the layer.
+    pub fn shape(&self) -> AttentionShape {
         self.shape
     }
 
@@ -198,7 +218,7 @@ impl PagedLayout {
     pub fn element(&self, slot: usize, head: usize, position: usize) -> usize {
         let page = self.pages.page(slot, position);
         let size = self.pages.size();
-        ((page * self.shape.kv_heads + head) * size + position % size) * self.shape.dim
+        ((page * self.page_heads + self.first_head + head) * size + position % size) * self.shape.dim
     }
 }
 

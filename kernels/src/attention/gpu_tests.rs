@@ -127,7 +127,7 @@ fn compare(
     let AttentionShape { heads, dim, .. } = fixture.slots.shape();
     let mut out = Panels::new(heads * dim);
     let mut lse = Panels::new(heads);
-    attend(&fixture.cache, 0, &fixture.queries, &fixture.places, rule, &mut out, Some(&mut lse));
+    attend(&fixture.cache, 0, super::Queries::dense(&fixture.queries), &fixture.places, rule, &mut out, Some(&mut lse));
     let expected = [out, lse].map(|panels| Tensor::from_slice(&panels.to_rows()));
 
     for mode in modes {

@@ -13,6 +13,8 @@ pub const PAGE: usize = 2 * LANES;
 #[derive(Debug)]
 pub struct KvCache {
     pub(super) shape: AttentionShape,
+    /// The size of a page, in [`Lanes`].
+    page_len: usize,
     pub(super) table: PageTable,
     pub(super) pages: Vec<Vec<Lanes>>,
 }
@@ -40,6 +42,11 @@ impl AttentionShape {
         self.dim.div_ceil(LANES)
     }
 
+    fn page_len(&self) -> usize {
+        let (after_last_layer, _) = self.within_page(self.layers, 0);
+        after_last_layer
+    }
+
     /// Offsets of a head's keys and of its values within a page, in [`Lanes`].
     pub(super) fn within_page(&self, layer: usize, head: usize) -> (usize, usize) {
         let keys = PAGE / LANES * self.dim;
@@ -51,11 +58,21 @@ impl AttentionShape {
 impl KvCache {
     /// Reserves `capacities[i]` positions in slot `i`; other slots are empty.
     pub fn new(shape: AttentionShape, capacities: impl IntoIterator<Item = usize>) -> Self {
-        let mut cache = KvCache { shape, table: PageTable::new(PAGE), pages: vec![] };
+        let mut cache = KvCache { shape, page_len: shape.page_len(), table: PageTable::new(PAGE), pages: vec![] };
         for (slot, positions) in capacities.into_iter().enumerate() {
             cache.reserve(slot, positions);
         }
         cache
+    }
+
+    /// The cache as one of layers with this shape. Slots of different shapes can share it, if each is always read with its own.
+    pub fn reshaped(&mut self, shape: AttentionShape) -> &mut KvCache {
+        if shape.page_len() > self.page_len {
+            self.page_len = shape.page_len();
+            self.pages.iter_mut().for_each(|page| page.resize(self.page_len, Lanes::ZERO));
+        }
+        self.shape = shape;
+        self
     }
 
     /// Allocates pages for `positions` positions in a slot.
@@ -66,9 +83,7 @@ impl KvCache {
     /// Changes the page table, and allocates the pages that it then needs.
     pub fn update(&mut self, change: impl FnOnce(&mut PageTable)) {
         change(&mut self.table);
-        // The offset of the layer after the last is the size of a page.
-        let (lanes, _) = self.shape.within_page(self.shape.layers, 0);
-        self.pages.resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
+        self.pages.resize_with(self.table.count(), || vec![Lanes::ZERO; self.page_len]);
     }
 
     /// Copies the keys and values of the first `positions` of slot `from` to the empty slot `to`.

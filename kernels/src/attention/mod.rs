@@ -42,6 +42,30 @@ pub struct TokenSlot {
     pub own: Prefix,
 }
 
+impl TokenSlot {
+    /// The tokens of its sequence, itself included.
+    pub fn sequence_len(&self) -> usize {
+        self.context.map_or(0, |prompt| prompt.len) + self.own.len
+    }
+}
+
+/// The queries of new tokens.
+#[derive(Clone, Copy, Debug)]
+pub struct Queries<'q> {
+    /// The elements, as [`store`] wrote them.
+    pub values: &'q [f32],
+    /// For each token, whether each key of its sequence is hidden from it. Both lists may end early, and a sliding window
+    /// allows neither.
+    pub hidden_keys: &'q [Vec<bool>],
+}
+
+impl<'q> Queries<'q> {
+    /// Queries that see all their keys.
+    pub fn dense(values: &'q [f32]) -> Self {
+        Queries { values, hidden_keys: &[] }
+    }
+}
+
 /// Scaling, soft-capping and masking of attention scores before the softmax.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ScoreConfig {
@@ -178,13 +202,13 @@ pub fn store(
     });
 }
 
-/// `softmax(q kᵀ · scale) v` for every token: `queries` as [`store`] wrote them, `out` `[tokens, heads · dim]`.
+/// `softmax(q kᵀ · scale) v` for every token, into `out`, `[tokens, heads · dim]`.
 ///
 /// `lse`, `[tokens, heads]`, gets the log-sum-exp of each head's scores.
 pub fn attend(
     cache: &KvCache,
     layer: usize,
-    queries: &[f32],
+    queries: Queries,
     tokens: &[TokenSlot],
     rule: &ScoreConfig,
     out: &mut Panels,
@@ -193,7 +217,7 @@ pub fn attend(
     let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
     let group_size = cache.shape.group_size();
-    assert_eq!(queries.len(), tokens.len() * width, "the queries have the wrong length");
+    assert_eq!(queries.values.len(), tokens.len() * width, "the queries have the wrong length");
     assert_eq!(out.features(), width, "the output has the wrong width");
 
     out.resize(tokens.len());
@@ -212,8 +236,14 @@ pub fn attend(
         let mut workspace = Workspace::new(group_size, dim);
         let first = r * width + head * group_size * dim;
         let spans = VisibleSpan::of_token(&tokens[r], rule.window);
-        let q = &queries[first..first + group_size * dim];
-        workspace.attend(cache, layer, head, q, rule, spans);
+        let q = &queries.values[first..first + group_size * dim];
+        let (keys, values) = cache.shape.within_page(layer, head);
+        workspace.score(cache, keys, q, rule, spans.clone());
+        if let Some(hidden_keys) = queries.hidden_keys.get(r) {
+            workspace.hide(hidden_keys, spans.clone());
+        }
+        workspace.exponentiate(rule, spans.clone());
+        workspace.average_values(cache, values, spans);
 
         for (i, &value) in workspace.result.iter().enumerate() {
             let at = Panels::index(width, r, head * group_size * dim + i);
@@ -255,22 +285,6 @@ impl Workspace {
         }
     }
 
-    /// Attends with the query heads `q`, `[group_size, dim]`, over the spans.
-    fn attend(
-        &mut self,
-        cache: &KvCache,
-        layer: usize,
-        head: usize,
-        q: &[f32],
-        rule: &ScoreConfig,
-        spans: impl Iterator<Item = VisibleSpan> + Clone,
-    ) {
-        let (keys, values) = cache.shape.within_page(layer, head);
-        self.score(cache, keys, q, rule, spans.clone());
-        self.exponentiate(rule, spans.clone());
-        self.average_values(cache, values, spans);
-    }
-
     /// Computes q kᵀ for the keys at offset `keys` of each page, soft-capped and masked.
     fn score(
         &mut self,
@@ -309,6 +323,17 @@ impl Workspace {
                 scores[..span.masked].fill(f32::NEG_INFINITY);
             }
             offset += group_size * len;
+        }
+    }
+
+    fn hide(&mut self, hidden_keys: &[bool], spans: impl Iterator<Item = VisibleSpan> + Clone) {
+        for head in 0..self.group_size {
+            let mut hidden_keys = hidden_keys.iter();
+            for_each_span(&mut self.scores, self.group_size, spans.clone(), head, |scores| {
+                for (score, _) in scores.iter_mut().zip(&mut hidden_keys).filter(|(_, is_hidden)| **is_hidden) {
+                    *score = f32::NEG_INFINITY;
+                }
+            });
         }
     }
 

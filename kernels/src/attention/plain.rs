@@ -32,8 +32,7 @@ impl PagedRows {
     /// `tokens` are those of the first of `steps` steps; every step advances each row by one position.
     pub fn new(slots: &PagedLayout, tokens: &[TokenSlot], steps: usize, device: Device) -> PagedRows {
         let shape = slots.shape();
-        let len = |token: &TokenSlot| token.context.map_or(0, |c| c.len) + token.own.len;
-        let longest = tokens.iter().map(len).max().unwrap_or(1) + steps - 1;
+        let longest = tokens.iter().map(TokenSlot::sequence_len).max().unwrap_or(1) + steps - 1;
 
         let mut cells = Vec::with_capacity(tokens.len() * longest);
         for (row, token) in tokens.iter().enumerate() {
@@ -56,7 +55,7 @@ impl PagedRows {
             shape,
             cells: Tensor::from_slice(&cells).to_device(device).view([-1, longest as i64]),
             heads: heads.view([1, -1, 1]) * slots.pages.size() as i64,
-            newest: column(&|token| len(token) - 1),
+            newest: column(&|token| token.sequence_len() - 1),
             positions: column(&|token| token.position),
         }
     }

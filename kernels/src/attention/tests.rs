@@ -96,7 +96,7 @@ fn paged_attention_prefill_then_decode_matches_full_attention() {
             .collect();
         let qkv = Panels::from_rows(&flat(&prompt_qkv), features);
         store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
-        attend(&cache, 1, &queries, &places, &rule, &mut out, None);
+        attend(&cache, 1, Queries::dense(&queries), &places, &rule, &mut out, None);
         check(out.to_rows(), 0, 0);
 
         for step in 0..decode_steps {
@@ -111,7 +111,7 @@ fn paged_attention_prefill_then_decode_matches_full_attention() {
                 response_qkvs.iter().flat_map(|response_qkv| flat(&response_qkv.get(step as i64))).collect();
             let qkv = Panels::from_rows(&step_qkv, features);
             store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
-            attend(&cache, 1, &queries, &places, &rule, &mut out, None);
+            attend(&cache, 1, Queries::dense(&queries), &places, &rule, &mut out, None);
             for s in 0..samples {
                 check(out.row(s).collect(), s, prompt + step);
             }

@@ -60,6 +60,8 @@ struct Layer {
     i64 before, first_branch, roots;
     i64 key_heads, heads, key_dim, value_dim, taps, dim;
     float unit_eps, eps;
+    // Whether the output's gate is σ(x) rather than SiLU's x · σ(x).
+    i64 has_sigmoid_gate;
 
     DEVICE i64 channels() const { return 2 * key_heads * key_dim + heads * value_dim; }
     DEVICE i64 width() const { return channels() + heads * (value_dim + 2); }
@@ -836,7 +838,10 @@ KERNEL(delta_gate, fused_delta::THREADS, fused_delta::Layer) {
     for (i64 row = chunk.row; row < end; row++) {
         const Gated x(a, row, head);
         Four out;
-        UNROLL for (int i = 0; i < 4; i++) out.x[i] = x.normed.x[i] * weight.x[i] * x.gate.x[i] * sigmoid(x.gate.x[i]);
+        UNROLL for (int i = 0; i < 4; i++) {
+            const float gate = x.gate.x[i], factor = a.has_sigmoid_gate ? 1.0f : gate;
+            out.x[i] = x.normed.x[i] * weight.x[i] * factor * sigmoid(gate);
+        }
         store(a.out + x.out_at, count, out);
     }
 }
@@ -854,8 +859,10 @@ KERNEL(delta_gate_backward, fused_delta::THREADS, fused_delta::Layer) {
         const Gated x(a, row, head);
         Four d = load(a.out + x.out_at, count), d_gate;
         UNROLL for (int i = 0; i < 4; i++) {
-            const float gate = x.gate.x[i], opening = sigmoid(gate), d_scaled = d.x[i] * gate * opening;
-            d_gate.x[i] = d.x[i] * x.normed.x[i] * weight.x[i] * silu_gradient(gate, opening);
+            const float gate = x.gate.x[i], opening = sigmoid(gate);
+            const float d_scaled = d.x[i] * (a.has_sigmoid_gate ? 1.0f : gate) * opening;
+            const float derivative = a.has_sigmoid_gate ? opening * (1 - opening) : silu_gradient(gate, opening);
+            d_gate.x[i] = d.x[i] * x.normed.x[i] * weight.x[i] * derivative;
             d_weight.x[i] = fmaf(d_scaled, x.normed.x[i], d_weight.x[i]);
             d.x[i] = d_scaled * weight.x[i];
         }

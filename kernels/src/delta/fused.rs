@@ -11,7 +11,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use rlhf_checkpoint::delta::Delta;
+use rlhf_checkpoint::delta::{Delta, OutputGate};
 use tch::{Device, Kind, Tensor};
 
 use super::chunk_table::{ChunkTable, EARLIER};
@@ -81,6 +81,7 @@ struct Arguments {
     roots: i64,
     sizes: [i64; 6],
     eps: [f32; 2],
+    has_sigmoid_gate: i64,
 }
 
 /// The buffer addresses in [`Arguments`]; 0 for a buffer that a pass does not use.
@@ -271,6 +272,7 @@ impl Fused {
             roots: self.table.roots() as i64,
             sizes: sizes.map(|n| n as i64),
             eps: [UNIT_EPS as f32, shape.eps as f32],
+            has_sigmoid_gate: (shape.output_gate == OutputGate::Sigmoid).into(),
         })
     }
 

@@ -15,6 +15,8 @@ struct Advance {
     i64 before;
     i64 key_heads, heads, key_dim, value_dim, taps;
     float unit_eps, eps;
+    // Whether the output's gate is σ(x) rather than SiLU's x · σ(x).
+    i64 has_sigmoid_gate;
 };
 
 DEVICE float sigmoid(float x) { return 1 / (1 + exponential(min_of(-x, 88.0f))); }
@@ -118,8 +120,8 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance, 3) {
         // Each thread reads only the columns that it wrote.
         const float inv_norm = 1 / sqrtf(squares(v, dv) / dv + a.eps);
         for (i64 j = threadIdx.x; j < dv; j += THREADS) {
-            const float gate = x.get(channels + head * dv + j);
-            a.out.set(row * values + head * dv + j, v[j] * inv_norm * a.norm.get(j) * gate * sigmoid(gate));
+            const float gate = x.get(channels + head * dv + j), factor = a.has_sigmoid_gate ? 1.0f : gate;
+            a.out.set(row * values + head * dv + j, v[j] * inv_norm * a.norm.get(j) * factor * sigmoid(gate));
         }
         __syncthreads();
     }

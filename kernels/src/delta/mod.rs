@@ -10,7 +10,7 @@ mod scan;
 mod tests;
 mod unfused;
 
-use rlhf_checkpoint::delta::Delta;
+use rlhf_checkpoint::delta::{Delta, OutputGate};
 use tch::Tensor;
 
 use crate::KernelError;
@@ -58,5 +58,21 @@ impl Weights<Tensor> {
             floats(&self.bias, shape.heads)?,
             floats(&self.norm, shape.value_dim)?,
         ])
+    }
+}
+
+/// The factor of the normed output, given the gate's logits.
+fn output_gate(shape: &Delta, logits: &Tensor) -> Tensor {
+    match shape.output_gate {
+        OutputGate::Silu => logits.silu(),
+        OutputGate::Sigmoid => logits.sigmoid(),
+    }
+}
+
+/// The gradient of the logits, given that of [`output_gate`].
+fn output_gate_backward(shape: &Delta, logits: &Tensor, d_gate: &Tensor) -> Tensor {
+    match shape.output_gate {
+        OutputGate::Silu => logits.silu_backward(d_gate),
+        OutputGate::Sigmoid => Tensor::sigmoid_backward(d_gate, &logits.sigmoid()),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};
 
-use super::{UNIT_EPS, Weights};
+use super::{UNIT_EPS, Weights, output_gate};
 use crate::KernelError;
 
 /// Advances a layer of the states that a [`StateTable`](super::StateTable) names, from `[rows, width]` to `[rows, values]`.
@@ -84,5 +84,5 @@ fn one_token(shape: &Delta, weights: &Weights<Tensor>, x: &Tensor, states: &Tens
     // Gated RMSNorm.
     let normed = &output * (sum(output.square(), 2) / dv as f64 + shape.eps).rsqrt() * &weights.norm;
     let next = [state, inputs.narrow(3, 1, taps - 1)].map(|part| part.flatten(2, 3));
-    (normed.flatten(1, 2) * gate.silu(), Tensor::cat(&next, 2))
+    (normed.flatten(1, 2) * output_gate(shape, gate), Tensor::cat(&next, 2))
 }

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_checkpoint::delta::Delta;
+use rlhf_checkpoint::delta::{Delta, OutputGate};
 use tch::{Device, Kind, Tensor};
 
 use super::{UNIT_EPS, Weights, plain};
@@ -53,6 +53,7 @@ struct AdvanceArguments {
     before: i64,
     sizes: [i64; 5],
     eps: [f32; 2],
+    has_sigmoid_gate: i64,
 }
 
 impl StateTable {
@@ -207,6 +208,7 @@ impl States {
             before: (layer * shape.heads) as i64,
             sizes: [shape.key_heads, shape.heads, shape.key_dim, shape.value_dim, shape.taps].map(|n| n as i64),
             eps: [UNIT_EPS as f32, shape.eps as f32],
+            has_sigmoid_gate: (shape.output_gate == OutputGate::Sigmoid).into(),
         };
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and the table has states that are not released.
         unsafe { launch(machine, &ADVANCE, [rows, shape.heads, 1], &arguments) }
@@ -296,7 +298,12 @@ fn one_token_body<const FMA: bool>(
     let mean = sum_of(&output, &output, |x, _| x * x) / (key_dim * value_dim) as f32;
     let inv_norm = ((mean + shape.eps as f32) * key_dim as f32).sqrt().recip();
     for (j, x) in output.iter_mut().enumerate() {
-        *x *= inv_norm * weights.norm[j] * silu::<FMA>(input(shape.channels() + head_offset + j));
+        let logit = input(shape.channels() + head_offset + j);
+        let gate = match shape.output_gate {
+            OutputGate::Silu => silu::<FMA>(logit),
+            OutputGate::Sigmoid => 1.0 / (1.0 + (-logit).exp()),
+        };
+        *x *= inv_norm * weights.norm[j] * gate;
     }
     output
 }

@@ -12,7 +12,8 @@ use crate::panel::Panels;
 use crate::tree_attention::Branch;
 use crate::variant::trials::{assert_near, numbers};
 
-const SHAPE: Delta = Delta { key_heads: 2, heads: 4, key_dim: 5, value_dim: 3, taps: 4, eps: 1e-3 };
+const SHAPE: Delta =
+    Delta { key_heads: 2, heads: 4, key_dim: 5, value_dim: 3, taps: 4, eps: 1e-3, output_gate: OutputGate::Silu };
 
 fn weights(shape: &Delta) -> Weights<Tensor> {
     let random = |seed, size: &[usize]| numbers(seed, &size.iter().map(|n| *n as i64).collect::<Vec<_>>());
@@ -47,7 +48,9 @@ fn plain(shape: &Delta, projected: &Tensor, w: &Weights<Tensor>) -> Tensor {
         state = &state + k.matmul(&((v - k.mt().matmul(&state)) * parts[2].get(t).sigmoid().view([-1, 1, 1])));
         let read = q.mt().matmul(&state) / (key_dim as f64).sqrt();
         let normed = &read / (read.square().mean_dim(2, true, None) + shape.eps).sqrt();
-        (normed * &w.norm).view(-1) * parts[1].get(t).silu()
+        let logits = parts[1].get(t);
+        (normed * &w.norm).view(-1)
+            * if shape.output_gate == OutputGate::Silu { logits.silu() } else { logits.sigmoid() }
     };
     Tensor::stack(&(0..tokens).map(token).collect::<Vec<_>>(), 0)
 }
@@ -81,7 +84,8 @@ fn plain_tree(shape: &Delta, projected: &Tensor, weights: &Weights<Tensor>) -> T
 }
 
 /// Heads that take the kernels for 128 columns, and a shorter convolution.
-const WIDE: Delta = Delta { key_heads: 1, heads: 1, key_dim: 128, value_dim: 100, taps: 3, ..SHAPE };
+const WIDE: Delta =
+    Delta { key_heads: 1, heads: 1, key_dim: 128, value_dim: 100, taps: 3, output_gate: OutputGate::Sigmoid, ..SHAPE };
 
 /// Each method with a dtype that it takes, and that dtype's tolerance.
 fn methods(shape: Delta, branches: &[Branch]) -> Result<[(ChunkedDelta, Kind, f64); 3], KernelError> {

@@ -11,7 +11,7 @@ use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};
 
 use super::scan::{Inputs, Order, Scan, sums};
-use super::{CHUNK, SequenceStates, UNIT_EPS, Weights};
+use super::{CHUNK, SequenceStates, UNIT_EPS, Weights, output_gate, output_gate_backward};
 use crate::KernelError;
 use crate::tree_attention::Branch;
 
@@ -194,8 +194,8 @@ impl Unfused {
 
         // Backward through the gated RMSNorm and the recurrence.
         let d_out = d_out.to_kind(normed.kind()).view_as(&normed);
-        let d_gate = activations.gate.silu_backward(&(&d_out * &normed * &weights.norm));
-        let d_scaled = d_out * activations.gate.silu();
+        let d_gate = output_gate_backward(&self.shape, &activations.gate, &(&d_out * &normed * &weights.norm));
+        let d_scaled = d_out * output_gate(&self.shape, &activations.gate);
         d_weights.norm += sum_rows(&(&d_scaled * &normed).flatten(0, 1));
         let d_normed = d_scaled * &weights.norm;
         let d_read = (&d_normed - &normed * sums(&(&d_normed * &normed)) / self.shape.value_dim as f64) * inv_norm;
@@ -301,7 +301,7 @@ impl Unfused {
     fn gated(&self, scan: Scan, activations: &Activations, weights: &Weights<Tensor>) -> Tensor {
         let (normed, _) = self.normed(&scan);
         drop(scan);
-        (normed * &weights.norm * activations.gate.silu()).flatten(1, 2)
+        (normed * &weights.norm * output_gate(&self.shape, &activations.gate)).flatten(1, 2)
     }
 
     /// Each head's output after RMS normalisation, and its inverse RMS.

@@ -29,6 +29,8 @@ pub struct AdapterContents {
     pub replacements: BTreeMap<String, TensorEntry>,
     /// Tensors that replace rows of a table, with the token of each row, by the parameter's name.
     pub rows: BTreeMap<String, (TensorEntry, Vec<u32>)>,
+    /// The names of the tensors of modules that the model never runs.
+    pub unused: Vec<String>,
     /// Whether the head is tied to the embedding, and changes with it.
     pub(super) is_tied: bool,
     composite: Option<&'static Composite>,
@@ -69,6 +71,7 @@ impl AdapterContents {
             low_rank: BTreeMap::new(),
             replacements: BTreeMap::new(),
             rows: BTreeMap::new(),
+            unused: vec![],
             is_tied: false,
             composite: config.composite,
         };
@@ -170,6 +173,11 @@ impl AdapterContents {
         let plain = parts.collect::<Vec<_>>().join(".");
         if plain.contains(".original_module.") {
             // PEFT's frozen copy of a fully trained module.
+            return Ok(());
+        }
+        if config.is_unused_kv_tensor(&plain) {
+            // Earlier versions of transformers had these modules, so PEFT adapted them.
+            self.unused.push(name.clone());
             return Ok(());
         }
 

@@ -6,8 +6,8 @@
 use std::ops::Range;
 
 use super::{
-    Block, ExpertStack, Extent, Init, LinearOp, Node, NormOp, Op, Output, Param, ParamId, Replication, Role, RowRange,
-    StoredParam, ValueId,
+    Block, ExpertStack, Extent, Function, Init, LinearOp, Node, NormOp, Op, Output, Param, ParamId, Replication,
+    ResidualOps, Role, RowRange, Scope, StoredParam, UnfoldOp, ValueId,
 };
 use crate::names::Form;
 use crate::shard::{ModelShard, ShardIndex};
@@ -113,6 +113,7 @@ impl<'a> Builder<'a> {
         self.form = self.config.family.names.matrices;
         self.role = Role::Linear;
         Block {
+            streams: None,
             norm,
             output,
             post_norm: post_norm.map(|name| self.norm(name, hidden, Replication::OnResidual)),
@@ -120,6 +121,29 @@ impl<'a> Builder<'a> {
             ops: std::mem::take(&mut self.ops),
             widths: std::mem::take(&mut self.widths),
         }
+    }
+
+    /// The ops that `body` appends, for a residual of this width. `body` returns their result.
+    pub(super) fn residual_ops(&mut self, width: usize, body: impl FnOnce(&mut Self) -> ValueId) -> ResidualOps {
+        self.widths = vec![width];
+        let result = body(self);
+        ResidualOps { ops: std::mem::take(&mut self.ops), widths: std::mem::take(&mut self.widths), result }
+    }
+
+    /// Runs `body`, and stores the parameters that it declares under `scope`.
+    pub(super) fn in_scope(&mut self, scope: Scope, body: impl FnOnce(&mut Self) -> ValueId) -> ValueId {
+        let first = self.params.len();
+        let result = body(self);
+        self.params[first..].iter_mut().for_each(|param| param.scope = scope);
+        result
+    }
+
+    /// Runs `body`, and freezes the parameters that it declares.
+    pub(super) fn frozen(&mut self, body: impl FnOnce(&mut Self) -> ValueId) -> ValueId {
+        let first = self.params.len();
+        let result = body(self);
+        self.params[first..].iter_mut().for_each(|param| param.is_frozen = true);
+        result
     }
 
     pub(super) fn finish(self) -> Vec<Param> {
@@ -147,6 +171,27 @@ impl<'a> Builder<'a> {
         let output = self.value(width);
         self.ops.push(Node { op, inputs: inputs.to_vec(), output });
         output
+    }
+
+    /// Appends a function of `inputs` and `params`, whose output has `width` local columns.
+    pub fn function(
+        &mut self,
+        function: impl Into<Function>,
+        inputs: &[ValueId],
+        params: &[ParamId],
+        width: usize,
+    ) -> ValueId {
+        self.op(Op::Function(function.into(), params.to_vec()), inputs, width)
+    }
+
+    pub fn unfold(&mut self, op: UnfoldOp, x: ValueId) -> ValueId {
+        self.op(Op::Unfold(op), &[x], op.count * self.widths[x])
+    }
+
+    /// Appends a replicated linear layer without a bias, among [`ResidualOps`].
+    pub fn project_residual(&mut self, name: &str, x: ValueId, outputs: usize) -> ValueId {
+        let rows = [self.replicated(outputs, Replication::OnResidual)];
+        self.project(x, &[(name, &rows)], false)
     }
 
     /// Appends a linear layer that fuses `modules`. Every rank has all of `x`.
@@ -200,13 +245,18 @@ impl<'a> Builder<'a> {
     /// Declares the weight of the model's kind of norm, and the bias of a LayerNorm.
     pub fn norm(&mut self, name: &str, width: usize, replication: Replication) -> NormOp {
         let rule = self.config.norm;
-        let rows = self.replicated(width, replication);
-        let identity = Init::Constant(1.0 - rule.offset);
-        let weight = self.vector(&format!("{name}.weight"), rows.clone(), identity);
+        let weight = self.norm_weight(name, width, replication);
         self.params[weight].role = Role::Scale(rule.offset);
 
+        let rows = self.replicated(width, replication);
         let bias = || self.vector(&format!("{name}.bias"), rows, Init::Constant(0.0));
         NormOp { rule, width, weight, bias: (rule.kind == NormKind::Layer).then(bias) }
+    }
+
+    /// Declares the weight of a norm inside a [`Function`], which reads it as it is stored.
+    pub fn norm_weight(&mut self, name: &str, width: usize, replication: Replication) -> ParamId {
+        let identity = Init::Constant(1.0 - self.config.norm.offset);
+        self.vector(&format!("{name}.weight"), self.replicated(width, replication), identity)
     }
 
     /// Declares a vector by its full name within the layer.
@@ -232,7 +282,7 @@ impl<'a> Builder<'a> {
     }
 
     fn param(&mut self, parts: Vec<StoredParam>, role: Role) -> ParamId {
-        self.params.push(Param { parts, stack: None, role });
+        self.params.push(Param { parts, stack: None, role, scope: Scope::Layer, is_frozen: false });
         self.params.len() - 1
     }
 }

@@ -7,11 +7,6 @@ use crate::names::{ExpertNames, MlpNames};
 use crate::routing::Routing;
 use crate::shard::ShardIndex;
 
-pub(super) fn dense(b: &mut Builder) -> Output {
-    let config = b.config;
-    Output::Mlp(mlp(b, &config.family.names.mlp, "", b.shard.tp, config.intermediate, config.mlp_bias))
-}
-
 pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Output {
     let projections = MlpNames::Gated(names.projections);
     let mut moe = b.moe(routing, names.router, false, |b, shard, local| {
@@ -41,6 +36,12 @@ pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Ou
 }
 
 impl Builder<'_> {
+    /// Declares the family's dense MLP with this intermediate size.
+    pub fn dense_mlp(&mut self, width: usize) -> Output {
+        let config = self.config;
+        Output::Mlp(mlp(self, &config.family.names.mlp, "", self.shard.tp, width, config.mlp_bias))
+    }
+
     /// Declares an MoE without a shared expert: first the router, then the routed experts, through the callback
     /// `experts`. The callback gets this rank's shard of each expert's width, and the range of experts on this rank.
     pub fn moe(

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use super::{ParamId, ValueId};
+use super::{Function, ParamId, ValueId};
 use crate::config::{Gate, Norm};
 use crate::delta::Delta;
 use crate::routing::RouterRule;
 
-/// An op inside a residual block.
+/// An op inside a residual block, or on the residual.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a layer has only a few ops, and they are built once")]
 pub enum Op {
@@ -19,6 +19,14 @@ pub enum Op {
     GatedDelta(DeltaOp),
     /// A function of each token's values and of these vector parameters.
     Function(Function, Vec<ParamId>),
+    /// A value from the host.
+    Input(PassInput),
+    /// A value at the last few tokens. Its state per sequence is that value at those tokens.
+    Unfold(UnfoldOp),
+    /// The identity, which also keeps its input for later layers.
+    Share(SharedValue),
+    /// Some columns of what an earlier layer has shared.
+    ReadShared { value: SharedValue, first_column: usize },
 }
 
 /// The last op of a residual block, which is row-parallel.
@@ -32,22 +40,45 @@ pub enum Output {
     Moe(Box<MoeOp>),
 }
 
-/// Token-wise ops without a kernel. Each is defined once, on libtorch tensors, in `rlhf-model`'s `ops/function.rs`:
-/// autograd supplies its gradient, and both decoders call it.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Function {
-    /// RMSNorm of the input's first columns, as many as its weight has.
-    RmsNorm { eps: f64 },
-    /// Attention sinks. From attention's output and log-sum-exp, and a sink logit per head: the output of a softmax that has
-    /// the sink among its logits.
-    AttentionSinks,
-    /// gpt-oss's SwiGLU of interleaved gate and up features, (up + 1) · gate · σ(alpha · gate), both clamped to `limit`.
-    ClampedSwiGlu { alpha: f64, limit: f64 },
-    /// Expands MLA to fused queries, keys and values of `dim` elements each, with the RoPE part first and zeros last. It reads
-    /// the queries `[nope, rope]` per head, the keys and values `[nope, value]` per head, and a value that ends in the RoPE key.
-    LatentHeads { heads: usize, nope: usize, rope: usize, dim: usize, is_interleaved: bool },
-    /// Keeps the first elements of each head.
-    TruncateHeads { dim: usize, kept: usize },
+/// A value that the host supplies for each token of a pass. It has no gradient.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum PassInput {
+    /// The token's rows of one of [`Config::frozen_tables`](crate::Config::frozen_tables). Only ops on the residual read it.
+    TableRows(usize),
+    /// The cosines, then the sines, of one of [`Config::ropes`](crate::Config::ropes). Only ops in a block read it.
+    RopeAngles(usize),
+}
+
+/// A value that one layer computes and later layers read. They must all be on one pipeline stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SharedValue {
+    /// A layer's keys before RoPE, then its values.
+    KeysAndValues { layer: usize },
+    /// The per-layer inputs of all layers.
+    LayerInputs,
+}
+
+/// Concatenates a value at `count` tokens that are `stride` apart, the oldest first and the token itself last. Before
+/// the sequence's start the value is zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct UnfoldOp {
+    pub count: usize,
+    pub stride: usize,
+}
+
+/// The indexer of sparse attention. It scores complete *blocks* of consecutive keys, and a query attends to the best
+/// blocks and to the keys after the last complete one. The selection has no gradient.
+///
+/// It reads an *index value* per token: `heads` queries, then the pooled key of the `block` tokens that end there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Indexer {
+    pub heads: usize,
+    /// Width of a query, and of a pooled key.
+    pub dim: usize,
+    /// Keys per block.
+    pub block: usize,
+    /// Blocks that a query selects.
+    pub top_k: usize,
 }
 
 /// `x Wᵀ + b`. The weights and biases of experts are stacked along their rows.
@@ -90,6 +121,10 @@ pub struct AttentionOp {
     pub lse: Option<ValueId>,
     /// The latents from which its keys and values were expanded, if the KV cache holds those in their place.
     pub latent: Option<LatentOp>,
+    /// The indexer that selects the keys. The op's second input is then the index value.
+    pub indexer: Option<Indexer>,
+    /// The earlier layer that has the same keys and values, and so the same part of the KV cache.
+    pub kv_source: Option<usize>,
 }
 
 /// Multi-head latent attention (MLA) in the absorbed form, which decoding uses (DeepSeek-V2, arXiv:2405.04434, section 2.1).
@@ -172,6 +207,20 @@ pub struct MoeOp {
     pub experts: MlpOp,
     /// The shared expert, and the linear layer whose sigmoid gates its output.
     pub shared: Option<(MlpOp, Option<LinearOp>)>,
+}
+
+impl UnfoldOp {
+    /// The distance from a token to the oldest one that it reads.
+    pub fn reach(self) -> usize {
+        (self.count - 1) * self.stride
+    }
+}
+
+impl Indexer {
+    /// Whether it hides any key in a sequence of this length. Up to there, attention is dense.
+    pub fn is_sparse(&self, len: usize) -> bool {
+        len / self.block > self.top_k
+    }
 }
 
 impl AttentionOp {

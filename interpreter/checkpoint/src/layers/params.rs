@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::names::Form;
+use crate::names::{Form, Names};
 
 /// A tensor that ops compute with. It concatenates stored tensors along their rows, so that one GEMM computes queries, keys
 /// and values, or gate and up.
@@ -13,6 +13,17 @@ pub struct Param {
     /// In an MoE, the experts whose tensors this parameter stacks.
     pub stack: Option<ExpertStack>,
     pub role: Role,
+    pub scope: Scope,
+    /// Whether training leaves it unchanged: it gets no gradient and no weight decay.
+    pub is_frozen: bool,
+}
+
+/// The module under which a checkpoint stores a parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    Layer,
+    /// The backbone. The first or the last layer computes with such a parameter.
+    Model,
 }
 
 /// The use of a parameter.
@@ -31,7 +42,7 @@ pub enum Role {
 /// One tensor of a checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoredParam {
-    /// The name after the layer's prefix, or after the expert's.
+    /// The name after the prefix of its [`Scope`], or after the expert's.
     pub name: String,
     /// The layout in the file.
     pub form: Form,
@@ -104,6 +115,14 @@ pub enum Replication {
 }
 
 impl Param {
+    /// The prefix of its parts' names, as a parameter of this layer.
+    pub fn prefix(&self, names: &Names, layer: usize) -> String {
+        match self.scope {
+            Scope::Layer => format!("{}{layer}.", names.layer),
+            Scope::Model => names.body.into(),
+        }
+    }
+
     /// Experts that it stacks on this rank; 1 outside an MoE.
     pub fn stacked(&self) -> usize {
         self.stack.as_ref().map_or(1, |stack| stack.local.len())

@@ -120,7 +120,7 @@ impl SaveSize {
             .map(|(_, sizes)| sizes.iter().map(|n| *n as f64).product::<f64>() * element_size + TENSOR_ENTRY);
 
         let small_file_bytes = text_bytes(files::text_folder(source, source_adapter)) + SMALL_FILES;
-        let folder_bytes = parameters * element_size
+        let folder_bytes = (parameters + shape.extras().table_elements as f64) * element_size
             + tower.sum::<f64>()
             + tensors * TENSOR_ENTRY
             + layout.ranks() as f64 * BLOCK

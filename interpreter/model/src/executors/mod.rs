@@ -3,12 +3,16 @@
 pub mod cache_layout;
 pub(crate) mod cpu_decode;
 pub mod cuda_decode;
+pub mod history;
+pub mod index_cache;
+pub(crate) mod pass_inputs;
+mod tensor_ops;
 pub(crate) mod train;
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Block, DeltaOp, Layer, Op};
+use rlhf_checkpoint::layers::{AttentionOp, Block, DeltaOp, Layer, Op};
 use rlhf_image::tokens::{ImageToken, SequenceImages};
 use rlhf_kernels::attention::{Prefix, TokenSlot};
 use rlhf_kernels::delta::{self, States};
@@ -93,6 +97,12 @@ impl Model {
         self.layout.descriptions.iter().flat_map(Layer::ops)
     }
 
+    /// [`Model::ops`], each with the columns of its output.
+    fn ops_with_widths(&self) -> impl Iterator<Item = (&Op, usize)> {
+        let lists = self.layout.descriptions.iter().flat_map(Layer::op_lists);
+        lists.flat_map(|(nodes, widths)| nodes.iter().map(|node| (&node.op, widths[node.output])))
+    }
+
     pub(crate) fn attention_ops(&self) -> impl Iterator<Item = &AttentionOp> {
         self.ops().filter_map(|op| match op {
             Op::Attention(op) => Some(op),
@@ -107,15 +117,21 @@ impl Model {
         })
     }
 
-    /// The distinct shapes of the local attention ops.
-    fn attention_shapes(&self) -> Vec<AttentionConfig> {
-        let mut shapes = vec![];
+    /// One local attention op of each shape.
+    fn distinct_attention_ops(&self) -> Vec<&AttentionOp> {
+        let mut distinct: Vec<&AttentionOp> = vec![];
         for op in self.attention_ops() {
-            if !shapes.contains(&op.shape) {
-                shapes.push(op.shape);
+            if distinct.iter().all(|other| other.shape != op.shape) {
+                distinct.push(op);
             }
         }
-        shapes
+        distinct
+    }
+
+    /// The width of the residual before the first local layer, and after the last.
+    pub(crate) fn stage_widths(&self) -> [usize; 2] {
+        let width = |is_end| if is_end { self.config.hidden } else { self.config.residual_width() };
+        [self.shard.is_first(), self.shard.is_last()].map(width)
     }
 
     /// Empty recurrent states for the local gated DeltaNet layers, if there are any.
@@ -137,12 +153,13 @@ pub(crate) fn begin_states(states: &mut Option<States>, places: &[TokenSlot]) {
     }
 }
 
-/// Counts the attention ops and the gated DeltaNet ops as they execute. The n-th attention op uses layer n of the KV
-/// cache, and the n-th DeltaNet op uses layer n of the recurrent states.
+/// Counts the ops with a state as they execute. The n-th attention op has entry n of the cache's layout, the n-th DeltaNet
+/// op has layer n of the recurrent states, and so on.
 #[derive(Default)]
 struct StateLayers {
     attention: usize,
     delta: usize,
+    unfold: usize,
 }
 
 impl StateLayers {
@@ -151,7 +168,8 @@ impl StateLayers {
         let count = match op {
             Op::Attention(_) => &mut self.attention,
             Op::GatedDelta(_) => &mut self.delta,
-            Op::Linear(_) | Op::Function(..) => return 0,
+            Op::Unfold(_) => &mut self.unfold,
+            Op::Linear(_) | Op::Function(..) | Op::Input(_) | Op::Share(_) | Op::ReadShared { .. } => return 0,
         };
         std::mem::replace(count, *count + 1)
     }
@@ -165,4 +183,12 @@ fn delta_weights<T>(op: &DeltaOp, param: impl FnMut(usize) -> T) -> delta::Weigh
 
 fn tensors(ids: &[usize], params: &[Weight]) -> Vec<Tensor> {
     ids.iter().map(|id| params[*id].matrix.dense()).collect()
+}
+
+/// A copy of a tensor with zeros appended, so that its first dimension has `len` entries.
+fn grown(tensor: &Tensor, len: i64) -> Tensor {
+    let shape = tensor.size();
+    let larger = Tensor::zeros([&[len], &shape[1..]].concat(), (tensor.kind(), tensor.device()));
+    larger.narrow(0, 0, shape[0]).copy_(tensor);
+    larger
 }

@@ -6,6 +6,7 @@
 //! A pipeline has one micro-batch in flight per stage. They share graphs and buffers, since a stage runs them in stream order and
 //! sends a copy of each residual.
 
+use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
 use rlhf_kernels::cuda::{self, Gpu, nvtx};
 use rlhf_kernels::delta::States;
@@ -20,6 +21,9 @@ use super::sampling::DrawResult;
 use crate::Model;
 use crate::executors::cache_layout::{CacheLayout, Growth};
 use crate::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps};
+use crate::executors::history::TokenHistory;
+use crate::executors::index_cache::IndexCache;
+use crate::executors::pass_inputs::PassTokens;
 use crate::executors::{PrefillChunk, SlotPrompts, begin_states};
 use crate::fault::{Fault, Result};
 use crate::sizes::SIZES;
@@ -50,6 +54,8 @@ pub(super) struct CudaBackend<'a> {
     /// KV pages that have memory.
     allocated_pages: usize,
     states: Option<States>,
+    history: Option<TokenHistory>,
+    index_cache: Option<IndexCache>,
     prefixes: PrefixCache,
     graphs: GraphCache,
 }
@@ -85,6 +91,8 @@ impl<'a> CudaBackend<'a> {
             layout,
             allocated_pages: 0,
             states: model.recurrent_states(),
+            history: TokenHistory::new(model, model.flat.kind()),
+            index_cache: IndexCache::new(model, page, model.flat.kind()),
             prefixes: PrefixCache::new(model, page),
             graphs,
         };
@@ -123,6 +131,14 @@ impl<'a> CudaBackend<'a> {
                 let prompt = chunk.context.map(|prompt| prompt.slot);
                 states.begin(chunk.slot, chunk.source.or(prompt));
             }
+
+            let Some(source) = chunk.source else { continue };
+            if let Some(history) = &mut self.history {
+                history.begin(chunk.slot, Some(source));
+            }
+            if let Some(index_cache) = &mut self.index_cache {
+                index_cache.fork(&self.slots.pages, source, chunk.slot, chunk.start);
+            }
         }
         self.allocate()
     }
@@ -130,23 +146,36 @@ impl<'a> CudaBackend<'a> {
     /// Prefills chunks of distinct slots. The last stage gets the residual at each one's last token, in parts of `[chunks, hidden]`.
     fn prefill_together(&mut self, chunks: &[PrefillChunk]) -> Result<Vec<Tensor>> {
         self.reserve(chunks)?;
-        let turns = self.turns;
         let budget = self.prefill_tokens;
-        let (executor, _) = self.executor();
         let mut chunks = chunks.to_vec();
 
         // An environment's prompts are not known when the KV cache is sized, so no memory is left for a longer pass.
-        if turns == Turns::Several {
+        if self.turns == Turns::Several {
             for chunk in &mut chunks {
                 while chunk.tokens.len() > budget {
                     let (first, rest) = chunk.clone().split_at(budget);
-                    executor.prefill(&[first])?;
+                    self.prefill_pass(&[first])?;
                     *chunk = rest;
                 }
             }
         }
 
-        passes(&chunks, budget).filter_map(|pass| executor.prefill(pass).transpose()).collect()
+        passes(&chunks, budget).filter_map(|pass| self.prefill_pass(pass).transpose()).collect()
+    }
+
+    fn prefill_pass(&mut self, chunks: &[PrefillChunk]) -> Result<Option<Tensor>> {
+        let tokens = Vec::from_iter(chunks.iter().flat_map(|chunk| chunk.tokens).copied());
+        let recent = self.advance(&tokens, &Vec::from_iter(chunks.iter().flat_map(PrefillChunk::places)));
+        let (executor, _) = self.executor();
+        executor.prefill(chunks, recent.as_deref())
+    }
+
+    /// Plans a pass in the indexers' cache and in the history, where the model has them. See [`TokenHistory::advance`].
+    fn advance(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Option<Vec<Vec<u32>>> {
+        if let Some(index_cache) = &mut self.index_cache {
+            index_cache.advance(&self.slots.pages, places);
+        }
+        Some(self.history.as_mut()?.advance(self.model, tokens, places))
     }
 
     /// The number of decode steps that may run before the host reads their tokens.
@@ -155,7 +184,9 @@ impl<'a> CudaBackend<'a> {
         let is_pipelined = self.model.shard.pp.count != 1;
         // A recurrent state cannot drop tokens that were sampled after the end of a turn.
         let must_stop_at_turn_end = self.states.is_some() && self.turns == Turns::Several;
-        if is_pipelined || must_stop_at_turn_end {
+        // The host computes the inputs of a step from its tokens.
+        let has_host_inputs = self.history.is_some();
+        if is_pipelined || must_stop_at_turn_end || has_host_inputs {
             return 1;
         }
 
@@ -172,6 +203,8 @@ impl<'a> CudaBackend<'a> {
             slots: &self.slots,
             layout: &self.layout,
             states: self.states.as_ref(),
+            history: self.history.as_ref(),
+            index_cache: self.index_cache.as_ref(),
         };
         (executor, &mut self.graphs.steps)
     }
@@ -224,6 +257,7 @@ impl Backend for CudaBackend<'_> {
         self.layout.advance(&mut self.slots.pages, &Growth::of_steps(&step.places, step.repeats));
         self.allocate()?;
         begin_states(&mut self.states, &step.places);
+        let recent = self.advance(&step.tokens, &step.places);
 
         let rows = padded_batch_size(self.limits().tokens, step.tokens.len());
         let model = self.model;
@@ -231,6 +265,10 @@ impl Backend for CudaBackend<'_> {
         let (executor, steps) = self.executor();
         let graph = steps.of(rows, &executor)?;
         graph.begin(&executor, &step.places, step.repeats)?;
+        if let Some(recent) = &recent {
+            let positions = &Vec::from_iter(step.places.iter().map(|place| place.position as i64));
+            graph.upload(&model.pass_inputs(&PassTokens { recent, positions, images: &[] }, model.flat.kind())?);
+        }
 
         let [tokens, positions] = upload_inputs(step, rows, model.device());
         let is_sampling = model.shard.is_last() && !step.draws.is_empty();
@@ -256,6 +294,7 @@ impl Backend for CudaBackend<'_> {
         self.prefixes.release(slot);
         self.layout.slots(slot).for_each(|slot| self.slots.pages.release(slot));
         self.states.iter_mut().for_each(|states| states.release(slot));
+        self.history.iter_mut().for_each(|history| history.release(slot));
     }
 
     fn allocated_tokens(&self) -> usize {

@@ -386,6 +386,8 @@ pub fn slow_path(model: &Model) -> Option<&'static str> {
         None
     } else if !model.has_cuda_decoder() {
         Some("decoding has no KV cache: on GPUs it needs a head dimension of at most 576 that is a multiple of 4")
+    } else if model.config.indexer.is_some() {
+        Some("decoding has no CUDA graph: its sparse attention has no kernel")
     } else {
         // A kernel that was switched off has had its own warning.
         (!model.has_cuda_graph() && rlhf_kernels::FastPath::GroupedGemm.is_enabled())

@@ -154,6 +154,17 @@ impl CheckpointTensor {
         Ok(self.rectangle((0, columns[0]), &rectangle)?.view(&shape[..]))
     }
 
+    /// Reads at least one row of a matrix.
+    pub(crate) fn rows(&self, rows: &[i64]) -> Result<Tensor> {
+        if !self.is_quantized() {
+            return self.raw.rows(rows);
+        }
+        let width = self.shape()[1];
+        let rows =
+            rows.iter().map(|row| self.rectangle((0, width), &Rectangle { rows: *row..row + 1, columns: 0..width }));
+        Ok(Tensor::cat(&rows.collect::<Result<Vec<_>>>()?, 0))
+    }
+
     /// Reads a rectangle of the matrix that begins at element `first` and is `columns` wide; f32 if the tensor is quantized.
     /// The matrix consists of whole rows of the tensor.
     pub(crate) fn rectangle(&self, (first, columns): (i64, i64), wanted: &Rectangle) -> Result<Tensor> {

@@ -21,6 +21,7 @@ use crate::architecture::{SCALAR_HEAD, classification};
 use crate::config::Config;
 use crate::fault::{Fault, Result};
 use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
+use crate::io::host_table::HostTable;
 use crate::io::rectangle::Rectangle;
 use crate::io::tensor_order::read_rectangle;
 use crate::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
@@ -122,6 +123,10 @@ impl Checkpoint {
         checkpoint.untie_differing_head()?;
         checkpoint.read_selection_biases()?;
         checkpoint.dense_matrices = DenseMatrices::of(dir, &checkpoint.config)?.into();
+        if !checkpoint.config.frozen_tables().is_empty() {
+            checkpoint.config.tables_checkpoint = Some(dir.into());
+            HostTable::open_all(&checkpoint.config)?;
+        }
 
         if let Some(adapter) = adapter {
             let peft = PeftAdapter::open(adapter, &checkpoint.config)?;
@@ -255,7 +260,7 @@ impl Checkpoint {
 
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let is_stacked = |name: &str| self.locations.get(name).is_some_and(|location| location.is_stacked);
-        let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked);
+        let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked)?;
         for tensor in &mut tensors {
             if let TensorSource::Parameters(indices) = &tensor.source
                 && let parameter = &layout.parameters[indices[0]]
@@ -399,8 +404,7 @@ impl Checkpoint {
     }
 
     fn is_compact(&self, parameter: &Parameter) -> bool {
-        let is_in_layer = parameter.name.starts_with(self.config.family.names.layer);
-        is_in_layer && compact::is_compact(parameter, &self.dense_matrices)
+        compact::is_compact(parameter, &self.dense_matrices)
     }
 
     /// Reads a rectangle of a parameter, in the decoder's layout.
@@ -474,11 +478,17 @@ impl Checkpoint {
             }
         }
 
+        let tables = self.config.frozen_tables();
         let mut unknown = vec![];
         for tensor in CheckpointTensor::list(&self.dir)? {
             let name = &tensor.name;
-            if self.config.composite.is_some_and(|class| class.is_other(name)) {
+            if self.config.composite.is_some_and(|class| class.is_other(name)) || self.config.is_unused_kv_tensor(name)
+            {
                 self.others.push(tensor);
+                continue;
+            }
+            if let Some(name) = full_name(name, names.body, |name| tables.iter().any(|table| table.owns(name))) {
+                self.locations.insert(name, Location { tensor, is_stacked: false });
                 continue;
             }
             let Some(canonical_name) = full_name(name, names.body, |name| contents.contains_key(name)) else {

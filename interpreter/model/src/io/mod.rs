@@ -5,6 +5,7 @@ mod block_checksums;
 pub(crate) mod checkpoint_tensor;
 mod dequantize;
 pub(crate) mod fingerprint;
+pub(crate) mod host_table;
 pub(crate) mod load;
 pub(crate) mod rectangle;
 pub(crate) mod save;

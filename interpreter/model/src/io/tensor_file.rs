@@ -6,10 +6,11 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rlhf_base::save_index::damaged;
 use rlhf_checkpoint::files::MAX_HEADER_BYTES;
+use rlhf_kernels::parallel;
 use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
 use tch::{Device, Kind, Tensor};
 
@@ -212,6 +213,25 @@ impl RawTensor {
             tensor.narrow(0, rows_read, count).copy_(&Tensor::f_from_data_size(&bytes, &[count, width], kind)?);
         }
         Ok(tensor)
+    }
+
+    /// Reads some rows of a floating-point matrix, on all compute threads.
+    pub(crate) fn rows(&self, rows: &[i64]) -> Result<Tensor> {
+        let kind = self.float_kind()?;
+        let width = self.shape()[1];
+        let row_bytes = width as usize * kind.elt_size_in_bytes();
+
+        let mut bytes = vec![0; rows.len() * row_bytes];
+        let failure = OnceLock::new();
+        parallel::for_each_row(&mut bytes, row_bytes, |index, bytes| {
+            if let Err(fault) = self.bytes(rows[index] as usize * row_bytes, bytes) {
+                failure.get_or_init(|| fault);
+            }
+        });
+        match failure.into_inner() {
+            Some(fault) => Err(fault),
+            None => Ok(Tensor::f_from_data_size(&bytes, &[rows.len() as i64, width], kind)?),
+        }
     }
 
     /// Reads `count` evenly spaced samples of its bytes, including the first and last; all bytes of a small tensor.

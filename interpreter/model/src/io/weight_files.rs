@@ -10,6 +10,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::fault::Result;
 use crate::io::checkpoint_tensor::CheckpointTensor;
+use crate::io::host_table::{HostTable, RandomRows};
 use crate::io::save::{self, LazyTensor};
 use crate::io::tensor_order::to_stored;
 use crate::lora::peft::PeftAdapter;
@@ -42,8 +43,9 @@ pub struct SavedTensor {
 pub enum TensorSource {
     /// Parameters by their index in the layout: one, or the stacked matrices of experts.
     Parameters(Vec<usize>),
+    Random(RandomRows),
     Constant(Vec<f32>),
-    /// A tensor of the source checkpoint outside the decoder, such as a vision tower's.
+    /// A tensor of the source checkpoint outside the flat buffer, such as a vision tower's or a frozen table.
     Copied(CheckpointTensor),
     /// Such a tensor with the adapter that changes it, and the dtype in which the model merges them.
     Merged(CheckpointTensor, Arc<PeftAdapter>, Dtype),
@@ -57,7 +59,7 @@ impl SavedTensor {
         layout: &ParameterMap,
         dtype: Dtype,
         is_stacked: impl Fn(&str) -> bool,
-    ) -> Vec<SavedTensor> {
+    ) -> Result<Vec<SavedTensor>> {
         let mut parameters: Vec<SavedTensor> = vec![];
         for (index, parameter) in layout.parameters.iter().enumerate() {
             let stack = parameter.stack.as_ref().filter(|stack| stack.is_required || is_stacked(&parameter.name));
@@ -90,7 +92,12 @@ impl SavedTensor {
                 source: TensorSource::Constant(biases),
             })
         });
-        parameters.into_iter().chain(biases).collect()
+        let mut tensors = Vec::from_iter(parameters.into_iter().chain(biases));
+
+        for table in HostTable::open_all(whole)? {
+            tensors.extend(table.saved_tensors(dtype)?);
+        }
+        Ok(tensors)
     }
 
     /// A tensor of the source checkpoint outside the decoder, for a model in `dtype` that started from the adapter `peft`.
@@ -115,10 +122,10 @@ impl SavedTensor {
 
 impl WeightFiles {
     /// The files of a decoder alone, for `writers` ranks to write. A tied head is not stored twice.
-    pub fn new(whole: &Config, dtype: Dtype, writers: usize) -> WeightFiles {
+    pub fn new(whole: &Config, dtype: Dtype, writers: usize) -> Result<WeightFiles> {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let tensors = SavedTensor::of_decoder(whole, &layout, dtype, |_| false);
-        WeightFiles::of(layout, tensors, writers)
+        let tensors = SavedTensor::of_decoder(whole, &layout, dtype, |_| false)?;
+        Ok(WeightFiles::of(layout, tensors, writers))
     }
 
     pub(crate) fn of(layout: ParameterMap, tensors: Vec<SavedTensor>, writers: usize) -> WeightFiles {
@@ -138,7 +145,10 @@ impl WeightFiles {
     pub fn parameters(&self, file: usize) -> impl Iterator<Item = &Parameter> {
         let indices = self.files[file].iter().flat_map(|tensor| match &tensor.source {
             TensorSource::Parameters(indices) => &indices[..],
-            TensorSource::Constant(_) | TensorSource::Copied(_) | TensorSource::Merged(..) => &[],
+            TensorSource::Random(_)
+            | TensorSource::Constant(_)
+            | TensorSource::Copied(_)
+            | TensorSource::Merged(..) => &[],
         });
         indices.map(|index| &self.layout.parameters[*index])
     }
@@ -192,6 +202,7 @@ impl WeightFiles {
                     })
                 }
             },
+            TensorSource::Random(rows) => Ok(rows.values().to_kind(tensor.kind)),
             TensorSource::Constant(values) => Ok(Tensor::from_slice(values)),
             TensorSource::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
             TensorSource::Merged(source, peft, dtype) => peft.merged_in_tower(source, *dtype),
@@ -239,7 +250,7 @@ impl WeightFiles {
 impl Model {
     /// Writes the weights of a whole model into `dir`, in its dtype and with adapters merged.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        WeightFiles::new(&self.config, self.dtype, 1).write_all(dir, self)
+        WeightFiles::new(&self.config, self.dtype, 1)?.write_all(dir, self)
     }
 }
 

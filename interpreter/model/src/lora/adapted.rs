@@ -13,6 +13,7 @@ use std::rc::Rc;
 use rlhf_checkpoint::layers::{Replication, Role};
 use rlhf_checkpoint::targets::{TOKEN_ALIGNMENT, Table};
 use rlhf_comm::Combine;
+use rlhf_plan::layout::Layout;
 use tch::{Device, Tensor};
 
 use crate::architecture::SCALAR_HEAD;
@@ -53,8 +54,9 @@ struct WorkingCopyLink {
     scale: f64,
     /// For trained token rows: the base's rows. The working copy then holds the difference from them.
     replaced: Option<Tensor>,
-    /// Whether this rank contributes the gradient: of ranks with identical gradients, only one does.
-    counted: bool,
+    /// The replication of the adapted matrix, and whether this rank has its primary replica.
+    replication: Replication,
+    is_primary: bool,
 }
 
 #[derive(Debug)]
@@ -87,7 +89,17 @@ impl WorkingCopyLink {
             working: submatrix(working),
             scale,
             replaced: None,
-            counted: rows.replication != Replication::Replicated || rows.is_primary,
+            replication: rows.replication,
+            is_primary: rows.is_primary,
+        }
+    }
+
+    /// Whether this rank contributes the gradient: of ranks with identical gradients, only one does.
+    fn is_counted(&self, layout: &Layout) -> bool {
+        match self.replication {
+            Replication::Replicated => self.is_primary,
+            Replication::OnResidual => self.is_primary || layout.sp,
+            Replication::Sharded | Replication::Partial | Replication::KvReplicas(_) => true,
         }
     }
 }
@@ -357,7 +369,7 @@ impl Model {
     /// All-reduces the gradient of this rank's terms into the gradient of the adapters. Collective over the mesh.
     pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, local_gradient: &Tensor) -> Tensor {
         let gradient = adapted.adapters.flat.zeros_like();
-        for link in adapted.links.iter().filter(|link| link.counted) {
+        for link in adapted.links.iter().filter(|link| link.is_counted(&self.groups.layout)) {
             link.master.view(&gradient).copy_(&(link.working.view(local_gradient) * link.scale));
         }
 

@@ -14,6 +14,7 @@ pub(crate) mod moe;
 pub(crate) mod norm;
 pub mod rope;
 pub(crate) mod router;
+pub(crate) mod unfold;
 
 use rlhf_kernels::product::{add_product, has_f32_output, product};
 use rlhf_kernels::{KernelError, Variant};

@@ -35,6 +35,11 @@ impl RopeTables {
         op.rope.map(|index| &self.0[index])
     }
 
+    /// The cosines, then the sines, of one of the model's RoPE settings.
+    pub(crate) fn concatenated(&self, rope: usize) -> Tensor {
+        Tensor::cat(&self.0[rope], 1)
+    }
+
     /// Rotates the queries and keys of `qkv` in place. `direction` −1 is the inverse rotation, and so the backward pass.
     pub fn rotate(&self, op: &AttentionOp, qkv: &mut Tensor, direction: f64) {
         if let Some([cos, sin]) = self.angles(op) {

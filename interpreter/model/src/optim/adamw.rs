@@ -27,7 +27,7 @@ pub enum MomentFormat {
 ///
 /// Master weights start with the offsets of the model's [`Rounding`](crate::Rounding).
 ///
-/// Weight decay is decoupled and applies to every parameter, norms and biases included.
+/// Weight decay is decoupled and applies to every parameter that is not frozen, norms and biases included.
 ///
 /// With `offload: optimizer` the state stays in pinned host memory, and a step streams it through the GPU in buckets.
 #[derive(Debug)]
@@ -170,10 +170,16 @@ impl AdamW {
         if norm.is_finite() {
             self.steps += 1;
             let rule = Rule { lr, betas: self.betas, eps: self.eps, weight_decay: self.weight_decay, max_norm };
+            // Frozen parameters have no gradient, so only weight decay changes them. It is undone.
+            let frozen = if self.weight_decay == 0.0 { vec![] } else { model.frozen_ranges() };
             self.update(model, |range, mut buffers| {
+                let views = weights_within(&frozen, range, &buffers);
+                let originals = Vec::from_iter(views.iter().map(Tensor::copy));
+
                 let gradient = gradient.narrow(0, range.gradient, range.len);
                 let kernels = variant(&gradient);
                 expect_kernel(kernels.adamw(&rule, self.steps, norm, &gradient, &mut buffers));
+                views.into_iter().zip(&originals).for_each(|(mut view, original)| view.copy_(original));
             });
         }
 
@@ -226,4 +232,16 @@ impl AdamW {
         }
         buckets
     }
+}
+
+/// Views of a bucket's weights, and of their rounded copies, that lie within these ranges of the model.
+fn weights_within(ranges: &[Range<i64>], bucket: &UpdateRange, buffers: &Buffers) -> Vec<Tensor> {
+    let mut views = vec![];
+    for range in ranges {
+        let [start, end] = [range.start, range.end].map(|offset| (offset - bucket.weights).clamp(0, bucket.len));
+        if start < end {
+            views.extend(buffers.rounded.iter().chain([&buffers.weights]).map(|all| all.narrow(0, start, end - start)));
+        }
+    }
+    views
 }

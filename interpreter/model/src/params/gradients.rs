@@ -3,6 +3,7 @@
 //! The *ends* are the parameters outside the layers: the embeddings, the final norm and the head. A gradient is
 //! *partial* if several tensor-parallel ranks hold the same parameter and each computes only a summand of its gradient.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -74,8 +75,8 @@ impl Gradients {
     }
 
     /// Gradients of the final norm.
-    pub(crate) fn norm(&mut self) -> &mut NormWeights<Tensor> {
-        &mut self.ends.norm
+    pub(crate) fn norm(&mut self) -> Option<&mut NormWeights<Tensor>> {
+        self.ends.norm.as_mut()
     }
 
     /// Gradient of the head, unless it is frozen.
@@ -100,7 +101,10 @@ impl Gradients {
         }
 
         let whole = self.whole_layer(index);
-        let views = params.map(|(_, slot)| GradBuffer::Dense(whole.view(slot)));
+        let views = params.map(|(param, slot)| {
+            // The gradient of a frozen parameter is discarded.
+            GradBuffer::Dense(if param.is_frozen { Tensor::zeros(&slot.shape[..], options) } else { whole.view(slot) })
+        });
         let views = views.collect();
         self.open = (self.storage == Storage::Sharded).then_some(whole);
         views
@@ -299,6 +303,24 @@ impl Model {
         let gradients = shards.updated(shards.gradients()).into_iter();
         let weights = shards.updated(shards.weights()).into_iter();
         weights.zip(gradients).map(|((weights, len), (gradient, _))| UpdateRange { weights, gradient, len }).collect()
+    }
+
+    /// The ranges of [`Model::trained`] that this rank would update, but whose parameters are frozen.
+    pub(crate) fn frozen_ranges(&self) -> Vec<Range<i64>> {
+        if self.adapted.is_some() {
+            return vec![];
+        }
+        let params = (0..self.layout.layers.len()).flat_map(|layer| self.layout.params(layer));
+        let slots = Vec::from_iter(params.filter(|(param, _)| param.is_frozen).map(|(_, slot)| slot));
+
+        let mut ranges = vec![];
+        // Slots refer to the parameter map, in which an updated range begins at `origin`.
+        for (updated, (origin, _)) in self.updated().into_iter().zip(self.zero_shards.updated(Storage::Replicated)) {
+            let in_weights = |offset: i64| updated.weights + (offset - origin).clamp(0, updated.len);
+            ranges.extend(slots.iter().map(|slot| in_weights(slot.offset)..in_weights(slot.offset + slot.len())));
+        }
+        ranges.retain(|range| !range.is_empty());
+        ranges
     }
 
     /// The L2 norm of the reduced gradient of [`Model::trained`] over all shards of the model.

@@ -19,8 +19,20 @@ pub struct WeightInit<'a> {
 }
 
 impl WeightInit<'_> {
-    /// Normal numbers around 0, f32, for the tensor `name` (Box and Muller, 1958).
+    /// Normal numbers around 0, f32, for the tensor `name`.
     pub fn normal(&self, name: &str, shape: &[i64], deviation: f64) -> Tensor {
+        tensor(shape, self.normal_elements(name, deviation))
+    }
+
+    /// Some rows of [`WeightInit::normal`], for a matrix of `width` columns.
+    pub(crate) fn normal_rows(&self, name: &str, rows: &[i64], width: usize, deviation: f64) -> Tensor {
+        let element = self.normal_elements(name, deviation);
+        let width = width as u64;
+        tensor(&[rows.len() as i64, width as i64], |i| element(rows[(i / width) as usize] as u64 * width + i % width))
+    }
+
+    /// The function from an element's index to its normal number (Box and Muller, 1958).
+    fn normal_elements(&self, name: &str, deviation: f64) -> impl Fn(u64) -> f32 + Sync {
         let stream = self.stream(name);
         let pair = move |k: u64| {
             // Never 0, whose logarithm is not finite.
@@ -28,7 +40,7 @@ impl WeightInit<'_> {
             let (sin, cos) = (std::f64::consts::TAU * stream.uniform(k, 1, 0)).sin_cos();
             [radius * cos, radius * sin]
         };
-        tensor(shape, move |i| (deviation * pair(i / 2)[(i % 2) as usize]) as f32)
+        move |i| (deviation * pair(i / 2)[(i % 2) as usize]) as f32
     }
 
     /// Uniform numbers between `-bound` and `bound`, f32, for the tensor `name`.

@@ -51,7 +51,7 @@ impl ParameterMap {
             embed: absent(&[0, hidden]),
             positions: None,
             layers: vec![],
-            norm: NormWeights { weight: absent(&[0]), bias: None },
+            norm: None,
             head: absent(&[0, hidden]),
         };
         if shard.is_first() {
@@ -67,14 +67,14 @@ impl ParameterMap {
         for index in shard.layers(config) {
             let layer = Layer::of(config, shard, index);
             let start = list.end();
-            let prefix = format!("{}{index}.", names.layer);
 
             let (divided, common): (Vec<_>, Vec<_>) =
                 (0..layer.params.len()).partition(|id| expert_replicas > 1 && layer.params[*id].stack.is_some());
             let mut slots = vec![absent(&[0]); layer.params.len()];
             let mut append = |ids: Vec<usize>| {
                 for id in ids {
-                    slots[id] = list.fused(&prefix, &layer.params[id]);
+                    let param = &layer.params[id];
+                    slots[id] = list.fused(&param.prefix(names, index), param);
                 }
                 list.end()
             };
@@ -87,14 +87,11 @@ impl ParameterMap {
         }
 
         if shard.is_last() {
-            let mut vector = |suffix: &str, value: f64| {
-                let name = format!("{}.{suffix}", names.norm);
-                list.plain(name, replicated(&[hidden]), Init::Constant(value))
-            };
-            weights.norm = NormWeights {
-                weight: vector("weight", 1.0 - config.norm.offset),
-                bias: (config.norm.kind == NormKind::Layer).then(|| vector("bias", 0.0)),
-            };
+            let mut vector = |name: String, value: f64| list.plain(name, replicated(&[hidden]), Init::Constant(value));
+            weights.norm = names.norm.map(|norm| NormWeights {
+                weight: vector(format!("{norm}.weight"), 1.0 - config.norm.offset),
+                bias: (config.norm.kind == NormKind::Layer).then(|| vector(format!("{norm}.bias"), 0.0)),
+            });
             weights.head = match config.head {
                 HeadKind::Scalar => list.matrix(SCALAR_HEAD, replicated(&[1, hidden])),
                 HeadKind::Language if config.tied && shard.is_first() => weights.embed.clone(),

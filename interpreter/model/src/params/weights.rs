@@ -17,8 +17,8 @@ pub struct Weights<T, M = T> {
     pub positions: Option<T>,
     /// The parameters of each local layer, by their `ParamId`.
     pub layers: Vec<Vec<M>>,
-    /// Final norm.
-    pub norm: NormWeights<T>,
+    /// Final norm, on the last stage of a family that has one.
+    pub norm: Option<NormWeights<T>>,
     /// LM head, `[vocab, hidden]`, which is the embedding where tied; or the scalar head, `[1, hidden]`.
     pub head: T,
 }
@@ -132,7 +132,10 @@ impl Weights<Slot> {
             embed: view(&self.embed),
             positions: self.positions.as_ref().map(&view),
             layers: Vec::new(),
-            norm: NormWeights { weight: view(&self.norm.weight), bias: self.norm.bias.as_ref().map(&view) },
+            norm: self
+                .norm
+                .as_ref()
+                .map(|norm| NormWeights { weight: view(&norm.weight), bias: norm.bias.as_ref().map(&view) }),
             head: view(&self.head),
         }
     }

@@ -130,7 +130,10 @@ impl Model {
     }
 
     fn final_norm(&self, residual: &Tensor) -> Tensor {
-        self.scaled(self.weights.norm.forward(&self.config.norm, residual))
+        self.scaled(match &self.weights.norm {
+            Some(norm) => norm.forward(&self.config.norm, residual),
+            None => residual.to_kind(self.dtype.kind()),
+        })
     }
 
     /// Hidden states, or their gradient, times [`crate::Config::state_scale`].
@@ -233,7 +236,10 @@ impl Trunk {
             let mut d_selected = residual.zeros_like();
             let rule = &model.config.norm;
             let d_hidden = model.scaled(d_hidden);
-            model.weights.norm.backward(rule, &residual, &d_hidden, &mut d_selected, grads.norm());
+            match model.weights.norm.as_ref().zip(grads.norm()) {
+                Some((norm, d_norm)) => norm.backward(rule, &residual, &d_hidden, &mut d_selected, d_norm),
+                None => d_selected += d_hidden,
+            }
 
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(residual.kind());

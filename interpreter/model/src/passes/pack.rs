@@ -36,6 +36,8 @@ pub enum PrefixSharing {
 pub struct Packed {
     /// Input tokens, `[packed]`; 0 for those of images.
     pub ids: Tensor,
+    /// Input tokens on the host, with those of images.
+    pub tokens: Vec<u32>,
     /// The packed tokens of images, ascending.
     pub images: Vec<(usize, ImageToken)>,
     /// Position of each input token in its sequence. Under M-RoPE, the tokens of an image share one.
@@ -87,6 +89,7 @@ impl Packed {
         };
         Packed {
             ids: in_vocabulary(ids),
+            tokens: ids.iter().map(|id| *id as u32).collect(),
             images: vec![],
             positions,
             predicting: Tensor::from_slice(predicting),

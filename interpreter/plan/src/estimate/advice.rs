@@ -209,13 +209,15 @@ impl<'a> Advice<'a> {
         let freed = if self.calls.costs.cluster.device.is_host() { 0 } else { usage.gradients };
         let available = (available + freed) as f64;
 
+        let shape = &self.calls.costs.workload.shapes[call.model?.0 as usize];
+        let sharding = if shape.allows_pipeline() { "`tp` or `pp`" } else { "`tp`" };
         (available < response_bytes).then(|| {
             let message = format!(
                 "the KV cache of `{name}` holds {:.1} responses of {tokens:.0} tokens",
                 (10.0 * available / response_bytes).floor() / 10.0
             );
             Diagnostic::error(Code::KvTooSmall, self.at(name, "on"), message).help(format!(
-                "one takes {} on each device, and {} are free beside the weights; `tp` or `pp` shards it",
+                "one takes {} on each device, and {} are free beside the weights; {sharding} shards it",
                 number::bytes(response_bytes as u64),
                 number::bytes(available as u64)
             ))

@@ -348,9 +348,10 @@ impl CallCost<'_> {
 
         let collective_kernels = if layout.tp > 1 { all_reduces } else { 0.0 };
         let kernels = self.share_of(op) * self.shard.kernels(op) + collective_kernels;
-        // An MoE is captured only with its bf16 kernels.
-        let is_captured =
-            op == Op::Decode && !device.is_host() && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
+        // An MoE is captured only with its bf16 kernels, and sparse attention never.
+        let has_kernels =
+            (shape.experts == 0 || self.shard.dtype == Dtype::Bf16) && shape.extras().dense_tokens.is_none();
+        let is_captured = op == Op::Decode && !device.is_host() && has_kernels;
         // Measured times include the launches.
         let launches = if is_captured || device.profile.is_some() { 0.0 } else { kernels * device.launch };
         if layout.expert_replicas() > 1 {
@@ -452,7 +453,7 @@ impl CallCost<'_> {
         let senders = if layout.sp { layout.tp as f64 } else { 1.0 };
         let size =
             if self.shard.shape.passes.f32_residual { size_of::<f32>() as f64 } else { self.shard.element_size() };
-        let bytes = pass.tokens * self.shard.shape.hidden as f64 * size;
+        let bytes = pass.tokens * self.shard.shape.extras().residual_width as f64 * size;
         link.latency + bytes / senders / link.bandwidth
     }
 

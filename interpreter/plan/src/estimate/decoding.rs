@@ -9,6 +9,7 @@ use super::work::{Batch, Work};
 use crate::kv_cache::{self, CacheBudget, CacheSize, LayerGroups};
 use crate::layout::Layout;
 use crate::logits::LogitsExchange;
+use crate::shape::ModelShape;
 
 /// The needs of one call on each of its devices, with responses at their limit.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +57,7 @@ impl Decoding {
 
         // Convert such counts to a cache size, in whole pages.
         let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(replica_batch.response as usize) };
-        let layers = shape.cached_layers(layout.pp);
+        let layers = shape.cached_layers(layout);
         let groups = LayerGroups::new(layers, page);
         let is_partial = graph.staleness(graph.dag.node(call.node)).slices() > 1;
         let response_pages = groups.response_pages(
@@ -99,6 +100,7 @@ impl Decoding {
         let buffers = memory::prefill(shape, prefill as u64, layout, width)
             .max(memory::tower_pass(shape, width))
             .max(exchanged)
+            .max(if is_host { 0 } else { gathered_keys(shape, layout, step_rows, &replica_batch, width) })
             .saturating_add(logits)
             .saturating_add(memory::gathered(workload, *model, layout));
         Some(Decoding {
@@ -172,4 +174,14 @@ impl Decoding {
         product(&[size.tokens as u64, self.bytes_per_token])
             .saturating_add(product(&[size.sequences as u64, self.state]))
     }
+}
+
+/// Bytes of the keys that a step of sparse attention gathers at a time, with their copy in f32.
+fn gathered_keys(shape: &ModelShape, layout: &Layout, rows: u64, batch: &Batch, width: u64) -> u64 {
+    let Some(selected) = shape.extras().dense_tokens.filter(|dense| batch.prompt + batch.response > *dense as f64)
+    else {
+        return 0;
+    };
+    let elements = product(&[rows, selected, shape.kv_heads.div_ceil(layout.tp as u64), shape.head_dim]);
+    elements.min(kv_cache::GATHERED_KEY_ELEMENTS as u64) * (width + F32)
 }

@@ -12,6 +12,7 @@ use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, ModelId, ModelKind, Moment
 use crate::estimate::adapters::{RankAdapters, token_selectors};
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::work::{Batch, Head, Work, Workload};
+use crate::kv_cache::CacheWidth;
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
 use crate::shape::ModelShape;
@@ -198,7 +199,8 @@ pub(crate) enum Role {
 fn device_parameters(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
     let tp = layout.tp as u64;
     let pp = layout.pp as u64;
-    let others = parameters.saturating_sub(shape.passes.routed_parameters);
+    let copies = product(&[shape.extras().replicated_parameters, tp - 1]);
+    let others = parameters.saturating_sub(shape.passes.routed_parameters).saturating_add(copies);
     let others = if pp == 1 {
         others
     } else {
@@ -422,7 +424,10 @@ pub(super) fn cached_elements(shape: &ModelShape, layout: &Layout, device: &Devi
     match shape.passes.latent {
         Some(latent) if device.is_host() => 2 * latent,
         Some(latent) => latent,
-        None => product(&[2, shape.kv_heads.div_ceil(layout.tp as u64), shape.head_dim]),
+        None => {
+            let keys = CacheWidth::new(shape.kv_heads_by_kind(), layout.tp).elements as u64;
+            product(&[2, keys]).saturating_add(shape.extras().index_keys)
+        }
     }
 }
 
@@ -447,7 +452,9 @@ fn pass_bytes(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layou
 
 /// Bytes per token of the temporary tensors in one layer: of its mixer or its MLP, whichever has more.
 fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) -> u64 {
-    let [queries, keys] = projections(shape);
+    let [_, keys] = projections(shape);
+    // Full attention has the widest heads.
+    let queries = product(&[shape.heads, shape.extras().full_head_dim]);
     // Every expert of a token gets a copy of it. Without grouped GEMMs, the experts' outputs are concatenated into another.
     let copies = product(&[shape.passes.chosen_experts, shape.hidden, width]);
     let (experts, ep, up) = match (layout.ep as u64, layout.expert_replicas()) {
@@ -465,23 +472,26 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     };
 
     let tp = layout.tp as u64;
+    let extras = shape.extras();
+    let intermediate = shape.intermediate.max(extras.widest_mlp);
     let (attention, mlp, delta) = match kind {
         PassKind::Scoring => (
             product(&[queries, width]).saturating_add(product(&[keys, 5 * width])),
-            product(&[shape.intermediate, ep, (1 + up) * width]),
+            product(&[intermediate, ep, (1 + up) * width]),
             delta_forward,
         ),
         // FlashAttention sums the gradient of the queries in f32, and has those of keys and values per query head.
         PassKind::Training => (
             product(&[queries, 6 * width + F32]).saturating_add(product(&[keys, 8 * width])),
-            product(&[shape.intermediate, ep, (4 + up) * width]),
+            product(&[intermediate, ep, (4 + up) * width]),
             delta_backward,
         ),
     };
 
     let residual = product(&[residual_elements(shape, width), 4 * width]);
     let largest = attention.max(delta).div_ceil(tp).max(mlp.div_ceil(tp).saturating_add(experts));
-    largest.saturating_add(residual)
+    let on_residual = product(&[extras.transient, width]).div_ceil(if layout.sp { tp } else { 1 });
+    largest.max(on_residual).saturating_add(residual)
 }
 
 /// Bytes per local token that attention needs under context parallelism: keys and values of all members in two orders, and in
@@ -500,7 +510,7 @@ fn context_transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width:
 
 /// A token's residual, in elements of `width` bytes.
 fn residual_elements(shape: &ModelShape, width: u64) -> u64 {
-    product(&[shape.hidden, if shape.passes.f32_residual { F32 / width } else { 1 }])
+    product(&[shape.extras().residual_width, if shape.passes.f32_residual { F32 / width } else { 1 }])
 }
 
 /// Elements of the activations that the layers save.
@@ -524,7 +534,8 @@ fn saved_activations(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &L
     .fold(0, u64::saturating_add)
     .div_ceil(tp);
     let local = |elements: u64| elements.div_ceil(if layout.sp { tp } else { 1 });
-    let layer = local(residual).saturating_add(inner);
+    let extras = shape.extras();
+    let layer = local(residual.saturating_add(extras.saved / shape.layers.max(1))).saturating_add(inner);
 
     // The first stage keeps as many micro-batches as there are stages, of its own layers each.
     let saved_layers = product(&[shape.layers.div_ceil(pp), pp]);
@@ -534,7 +545,10 @@ fn saved_activations(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &L
         // The input of every layer, and the activations of the one that is recomputed.
         (PassKind::Training, true) => layer.saturating_add(product(&[saved_layers, local(stream)])),
     };
-    product(&[tokens, elements])
+
+    // In training, the values that layers share also have a gradient.
+    let shared = product(&[extras.shared_values, if kind == PassKind::Training { 2 } else { 1 }]);
+    product(&[tokens, elements.saturating_add(local(shared.saturating_add(extras.pass_inputs)))])
 }
 
 pub(super) fn product(factors: &[u64]) -> u64 {
@@ -582,6 +596,7 @@ mod tests {
             window: 0,
             latent: None,
             tower: None,
+            extras: None,
         },
     };
 

@@ -27,6 +27,9 @@ const UPDATE_BYTES: f64 = 28.0;
 /// Kernels of a dense layer and of an MoE layer, as `bench/dry` counts them: in a decode step, and in a forward pass.
 const DECODE_KERNELS: [f64; 2] = [10.0, 16.0];
 const FORWARD_KERNELS: [f64; 2] = [17.0, 33.0];
+/// Launches of an op without a kernel, and its passes over its inputs and its output: a rough mean over those ops.
+const FUNCTION_KERNELS: f64 = 8.0;
+const FUNCTION_ACCESSES: f64 = 6.0;
 
 /// One rank's shard of a model on its device.
 #[derive(Clone, Copy)]
@@ -71,10 +74,11 @@ impl Roofline<'_> {
     /// Kernels of a layer's operation.
     pub fn kernels(&self, op: Op) -> f64 {
         let kind = usize::from(self.shape.experts > 0);
+        let functions = FUNCTION_KERNELS * self.shape.extras().functions as f64 / self.shape.layers as f64;
         match op {
-            Op::Decode => DECODE_KERNELS[kind],
-            Op::Backward => 2.0 * FORWARD_KERNELS[kind],
-            _ => FORWARD_KERNELS[kind],
+            Op::Decode => DECODE_KERNELS[kind] + functions,
+            Op::Backward => 2.0 * (FORWARD_KERNELS[kind] + functions),
+            _ => FORWARD_KERNELS[kind] + functions,
         }
     }
 
@@ -121,6 +125,11 @@ impl Roofline<'_> {
         let pairs = (shape.attention_layers() as f64 * pass.pairs
             - shape.passes.windowed_layers as f64 * pairs_outside_window)
             / layers;
+        // Wider heads in full attention count as further pairs, except in decoding, which reads the cache's own width.
+        let full_layers = shape.attention_layers().saturating_sub(shape.passes.windowed_layers) as f64;
+        let widening =
+            if op == Op::Decode { 0.0 } else { shape.extras().full_head_dim as f64 / shape.head_dim as f64 - 1.0 };
+        let pairs = pairs + widening * pass.pairs * full_layers / layers;
         let attention = pairs
             * match op {
                 // Each new token reads all the keys and values that it sees.
@@ -132,11 +141,16 @@ impl Roofline<'_> {
                         memory::cached_elements(shape, layout, self.device) as f64 * size,
                     )
                 }
+                // Beyond its budget, sparse attention computes all pairs in f32, and masks them.
+                _ if shape.extras().dense_tokens.is_some_and(|dense| 2.0 * pass.pairs > tokens * dense as f64) => {
+                    4.0 * heads / tp / (Roofline { dtype: Dtype::F32, ..*self }.flops() * ATTENTION_EFFICIENCY)
+                }
                 _ => 4.0 * heads / tp / (self.flops() * ATTENTION_EFFICIENCY),
             };
 
         // All other operations are memory-bound: count the elements that they read and write per token.
-        let residual = RESIDUAL_ACCESSES * hidden / if layout.sp { tp } else { 1.0 };
+        let functions = FUNCTION_ACCESSES * shape.extras().function_elements as f64 / layers;
+        let residual = (RESIDUAL_ACCESSES * hidden + functions) / if layout.sp { tp } else { 1.0 };
         let copies = ROUTED_ACCESSES * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
         let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
         // A decode step reads and writes every recurrent state.

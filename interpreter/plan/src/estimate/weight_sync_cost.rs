@@ -47,7 +47,8 @@ impl WeightSyncForecast {
         }
 
         let shape = &workload.shapes[model.0 as usize];
-        let weights = shape.parameters() * memory::element_size(workload.dtype(model));
+        let elements = shape.parameters().saturating_add(shape.extras().table_elements);
+        let weights = elements.saturating_mul(memory::element_size(workload.dtype(model)));
         let ranks = mesh.layout.ranks();
         let lora = graph.model(model).lora.as_ref();
         let adapters_suffice = shape.passes.servers_read_adapters && previous.model == call.model;

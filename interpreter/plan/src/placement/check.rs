@@ -103,12 +103,14 @@ impl<'g> PlacedCall<'g> {
         })
     }
 
-    /// P220: `cp` on a model with recurrent layers. Their state passes from token to token, so the tokens cannot be
+    /// P220: `cp` on a model with recurrent layers or indexers. Their state passes from token to token, so the tokens cannot be
     /// sharded.
     fn recurrence(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let cp = self.layout.cp;
-        (cp > 1 && shape.mixers.is_some_and(|mixers| mixers.state > 0)).then(|| {
-            let message = format!("`cp: {cp}` cannot shard the gated delta layers of `{model}`");
+        let layers =
+            if shape.state() > 0 { "gated delta layers" } else { shape.extras().dense_tokens.and(Some("indexers"))? };
+        (cp > 1).then(|| {
+            let message = format!("`cp: {cp}` cannot shard the {layers} of `{model}`");
             Diagnostic::error(Code::IndivisibleContext, self.at("cp"), message)
                 .help("remove `cp`; `tp` with `sp`, `pp` and `recompute` also reduce activations")
         })
@@ -118,18 +120,19 @@ impl<'g> PlacedCall<'g> {
     fn heads(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let tp = self.layout.tp as u64;
         let heads = shape.heads;
-        let kv_heads = shape.kv_heads.max(1);
+        let kv_counts = shape.kv_heads_by_kind().both().map(|heads| heads.count.max(1) as u64);
         let cannot_shard = |what: &str| {
             let valid = divisors(heads, |size| shape.shares_heads(size));
             let message = format!("`tp: {tp}` cannot shard {what} of `{model}`");
             let diagnostic = Diagnostic::error(Code::HeadsNotDivisible, self.at("tp"), message);
-            diagnostic.help(format!("valid values: {valid}; `pp` splits a model further"))
+            let further = if shape.allows_pipeline() { "pp" } else { "zero: 3" };
+            diagnostic.help(format!("valid values: {valid}; `{further}` splits a model further"))
         };
 
         if !heads.is_multiple_of(tp) {
             return Some(cannot_shard(&format!("the {heads} attention heads")));
         }
-        if !shares(kv_heads, tp) {
+        if let Some(kv_heads) = kv_counts.iter().find(|count| !shares(**count, tp)) {
             return Some(cannot_shard(&format!("the {kv_heads} key and value heads")));
         }
         if let Some(mixers) = shape.mixers.filter(|mixers| !mixers.parts.is_multiple_of(tp)) {
@@ -140,6 +143,7 @@ impl<'g> PlacedCall<'g> {
             return Some(cannot_shard(&what));
         }
 
+        let kv_heads = shape.kv_heads.max(1);
         (tp > kv_heads).then(|| {
             let copies = tp / kv_heads;
             let message =
@@ -151,10 +155,16 @@ impl<'g> PlacedCall<'g> {
         })
     }
 
-    /// P204: more pipeline stages than layers, or uneven stages.
+    /// P204: layers that no pipeline can divide, more stages than layers, or uneven stages.
     fn stages(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let pp = self.layout.pp as u64;
         let layers = shape.layers;
+        if pp > 1 && !shape.allows_pipeline() {
+            let message =
+                format!("`pp: {pp}` cannot divide `{model}`, whose layers share keys or per-layer embeddings");
+            let help = "remove `pp`; `tp` and `zero: 3` also shard a model";
+            return Some(Diagnostic::error(Code::UnevenStages, self.at("pp"), message).help(help));
+        }
         if layers.is_multiple_of(pp) {
             return None;
         }

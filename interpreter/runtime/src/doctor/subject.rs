@@ -22,6 +22,8 @@ pub(super) struct Subject {
     /// Tokens of a pass: enough to fill a GPU, and few where one is emulated. Checks derive their batch sizes from it.
     pub tokens: i64,
     declared_dtype: graph::Dtype,
+    /// The size of the heads whose attention is checked.
+    head_dim: usize,
     layers: Vec<(Layer, usize)>,
     draws: Cell<u32>,
 }
@@ -36,10 +38,20 @@ pub(super) struct Case<'s> {
 }
 
 impl Subject {
-    pub fn new(config: Config, declared_dtype: graph::Dtype, device: Device) -> Subject {
+    /// A model as one subject, or as two if its heads have two sizes, for which attention takes different kernels.
+    pub fn by_head_size(config: Config, declared_dtype: graph::Dtype, device: Device) -> Vec<Subject> {
+        let mut dims = Vec::from_iter((0..config.layers).map(|layer| config.kv_heads_of(layer).dim));
+        dims.sort_unstable();
+        dims.dedup();
+        let subject = |head_dim| Subject { head_dim, ..Subject::new(config.clone(), declared_dtype, device) };
+        dims.into_iter().map(subject).collect()
+    }
+
+    fn new(config: Config, declared_dtype: graph::Dtype, device: Device) -> Subject {
         let dtype = Dtype::from(declared_dtype);
         Subject {
             layers: Layer::distinct(&config),
+            head_dim: config.head_dim,
             config,
             dtype,
             kind: dtype.kind(),
@@ -55,7 +67,8 @@ impl Subject {
     }
 
     pub fn label(&self) -> String {
-        format!("{} {}", self.config.family.model_type, self.declared_dtype.name())
+        let label = format!("{} {}", self.config.family.model_type, self.declared_dtype.name());
+        if self.head_dim == self.config.head_dim { label } else { format!("{label}, heads of {}", self.head_dim) }
     }
 
     /// The GPU; none on a CPU.
@@ -79,7 +92,7 @@ impl Subject {
     /// The model's attention. If any layer has a sliding window, it has one that the checks' sequences exceed.
     pub fn attention(&self) -> Option<AttentionOp> {
         let mut op = self.ops().find_map(|op| match op {
-            Op::Attention(op) => Some(*op),
+            Op::Attention(op) if op.shape.dim == self.head_dim && op.kv_source.is_none() => Some(*op),
             _ => None,
         })?;
         let window = self.config.windows.iter().flatten().min();

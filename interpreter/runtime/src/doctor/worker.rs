@@ -38,7 +38,7 @@ pub fn work() -> Result<()> {
 
     let mut subjects = vec![];
     for (directory, dtype) in &job.models {
-        subjects.push(Subject::new(Config::load(Path::new(directory))?, *dtype, device));
+        subjects.extend(Subject::by_head_size(Config::load(Path::new(directory))?, *dtype, device));
     }
 
     let _no_grad = tch::no_grad_guard();

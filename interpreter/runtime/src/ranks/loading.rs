@@ -175,7 +175,9 @@ impl WeightCopies<'_> {
         let job = self.setup.job;
         let model = self.setup.program.copy(id).model;
         let name = &job.graph.model(model).name;
-        let checkpoint = Checkpoint::open(&Path::new(job.resume.as_deref().unwrap_or_default()).join(name), None)?;
+        let mut checkpoint = Checkpoint::open(&Path::new(job.resume.as_deref().unwrap_or_default()).join(name), None)?;
+        // A later save replaces this one, so the frozen tables are read from their source.
+        checkpoint.config.tables_checkpoint.clone_from(&self.setup.config(model).tables_checkpoint);
         match self.setup.model_shape(model).head {
             HeadKind::Language => checkpoint.language(self.dtype(id), part),
             HeadKind::Scalar => checkpoint.scalar(self.dtype(id), &WeightInit { seed: job.seed, model: name }, part),

@@ -15,7 +15,9 @@ use crate::setup::{Setup, adapter};
 pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
     let graph = setup.graph;
     let mut by_model = BTreeMap::new();
-    let reads_checkpoint = |id: &ModelId| !setup.is_stored_whole(*id) || setup.config(*id).tower.is_ok();
+    let reads_checkpoint = |id: &ModelId| {
+        !setup.is_stored_whole(*id) || setup.config(*id).tower.is_ok() || setup.config(*id).tables_checkpoint.is_some()
+    };
     for mut id in (0..graph.models.len() as u32).map(ModelId).filter(reads_checkpoint) {
         while let ModelKind::Frozen(origin) = graph.model(id).kind {
             id = origin;

@@ -97,7 +97,7 @@ impl Export {
         let files = if has_other_parts {
             Checkpoint::open(&source.dir, source.adapter.as_deref())?.weight_files(model_config, dtype, writers)?
         } else {
-            WeightFiles::new(model_config, dtype, writers)
+            WeightFiles::new(model_config, dtype, writers)?
         };
         Ok(Export { files, model_config: model_config.clone(), dtype, source, has_other_parts })
     }

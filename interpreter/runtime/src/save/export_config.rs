@@ -82,7 +82,9 @@ fn set_both(entries: &mut Entries, keys: [&str; 2], value: Value) {
 /// `rope_scaling`. Does nothing if `rope_scaling` is present already, since both versions then read that.
 fn add_legacy_rope_keys(entries: &mut Entries) {
     let is_scaled = entries.get("rope_scaling").is_some_and(Value::is_object);
-    if is_scaled {
+    // Version 4 has no Gemma 4, and version 5 would apply the legacy keys to all its layers.
+    let is_gemma4 = entries.get("model_type").and_then(Value::as_str).is_some_and(|name| name.starts_with("gemma4"));
+    if is_scaled || is_gemma4 {
         return;
     }
     let Some(Value::Object(parameters)) = entries.get("rope_parameters") else {

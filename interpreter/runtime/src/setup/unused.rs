@@ -128,6 +128,7 @@ impl Setup<'_> {
         let unexpected = [
             clause("no adapter weights for", &leftovers.unfilled, SHOWN_TENSORS),
             clause("unused tensors", &tensors, SHOWN_TENSORS),
+            clause("unused adapter tensors", &leftovers.adapter_tensors, SHOWN_TENSORS),
             clause("unused files", &leftovers.files, SHOWN_TENSORS),
             clause("unused adapter settings", &leftovers.adapter_settings, SHOWN_SETTINGS),
             clause("unused processor settings", &processor, SHOWN_SETTINGS),

@@ -50,7 +50,7 @@ fn has_gpus_with(settings: &[(&str, &str)]) -> bool {
 }
 
 /// One checkpoint for each way in which decoders differ.
-const MODELS: [&str; 18] = [
+const MODELS: [&str; 21] = [
     "llama-untied-biases",
     "qwen2",
     "qwen3",
@@ -69,6 +69,9 @@ const MODELS: [&str; 18] = [
     "gpt-oss",
     "deepseek-v3",
     "glm4-moe-lite",
+    "gemma4",
+    "gemma4-unified",
+    "qwen4-exp",
 ];
 
 /// A model of the fixture's shape with random weights and a head size that GPU kernels support.
@@ -92,6 +95,9 @@ fn model_with(
     let mut config: serde_json::Value = serde_json::from_str(&text)?;
     if config["head_dim"].is_number() || config["num_key_value_heads"].is_number() {
         config["head_dim"] = 8.into();
+    }
+    if let Some(layers) = config.get_mut("per_layer_config").and_then(|layers| layers.as_object_mut()) {
+        layers.values_mut().for_each(|layer| layer["head_dim"] = 16.into());
     }
     config["initializer_range"] = 0.4.into();
     for (key, value) in changes {
@@ -469,7 +475,7 @@ fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
     let model = model("gpt-oss", Dtype::F32, Device::Cpu)?;
     let mixed = tempfile::tempdir()?;
     let plain = tempfile::tempdir()?;
-    WeightFiles::new(&model.config, Dtype::F32, 1).write(0, Some(mixed.path()), &|parameter| {
+    WeightFiles::new(&model.config, Dtype::F32, 1)?.write(0, Some(mixed.path()), &|parameter| {
         let is_on_gpu = parameter.name.contains("experts.0.");
         let device = if is_on_gpu { GPU } else { Device::Cpu };
         Ok(parameter.slot.view(model.flat()).to_device(device))

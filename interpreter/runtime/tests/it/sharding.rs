@@ -13,7 +13,7 @@ use rlhf_runtime::model::{AdamW, Config, Dtype, LivePass, Model, ModelPart};
 use tch::{Device, Kind, Tensor};
 
 /// One checkpoint for each way in which families differ under sharding.
-const FAMILIES: [&str; 19] = [
+const FAMILIES: [&str; 22] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen3",
@@ -33,6 +33,9 @@ const FAMILIES: [&str; 19] = [
     "gpt-oss",
     "deepseek-v3",
     "glm4-moe-lite",
+    "gemma4",
+    "gemma4-unified",
+    "qwen4-moe",
 ];
 
 fn folder(name: &str) -> PathBuf {
@@ -142,11 +145,12 @@ fn slow_sharded_training_matches_the_whole_model_in_every_family() {
     for name in FAMILIES {
         let mut model = Model::load(&folder(name), Dtype::F64).expect("a model");
         let whole = step(&mut model);
-        // A QK norm over all heads cannot be sharded, nor the tokens of a gated DeltaNet layer.
+        // A QK norm over all heads cannot be sharded, nor the tokens of a gated DeltaNet layer, nor layers that share keys.
         for layout in layouts
             .into_iter()
             .filter(|layout| layout.tp == 1 || name != "olmo3")
-            .filter(|layout| layout.cp == 1 || !name.starts_with("qwen3-5"))
+            .filter(|layout| layout.cp == 1 || model.config.delta.is_none())
+            .filter(|layout| layout.pp == 1 || model.config.shared_kv.is_none())
         {
             let outcome = std::panic::catch_unwind(|| {
                 for (rank, sharded) in on_ranks(name, Dtype::F64, layout, step).iter().enumerate() {

@@ -124,6 +124,7 @@ impl Class {
             ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
             ("Qwen2Tokenizer" | "Qwen3_5Tokenizer", _)
             | ("", "qwen3_5" | "qwen3_5_text" | "qwen3_5_moe" | "qwen3_5_moe_text")
+            | ("", "qwen4" | "qwen4_text" | "qwen4_moe" | "qwen4_moe_text" | "qwen4_exp")
             | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl" | "qwen3_vl_moe") => {
                 TokenizerClass::Qwen2
             }

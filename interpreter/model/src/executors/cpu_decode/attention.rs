@@ -1,15 +1,19 @@
 //! Paged attention over the KV cache on a CPU: output gate, QK norm, RoPE, cache write, softmax.
 
 use rlhf_checkpoint::Config;
-use rlhf_checkpoint::layers::AttentionOp;
-use rlhf_kernels::attention::{KvCache, PAGE, TokenSlot, attend, store};
+use rlhf_checkpoint::layers::{AttentionOp, Indexer};
+use rlhf_kernels::attention::{KvCache, PAGE, Queries, TokenSlot, attend, store};
 use rlhf_kernels::norm::rms_norm_heads;
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::rotary::Rotary;
+use tch::{Device, Kind};
 
 use super::params::CpuParams;
+use super::to_matrix;
 use crate::Model;
 use crate::executors::cache_layout::{CacheLayer, CacheLayout, Growth};
+use crate::executors::index_cache::{IndexCache, SequencePages};
+use crate::ops::attention::indexer::hidden_keys;
 use crate::ops::attention::kernel_scores;
 use crate::ops::rope::{decoding_tables, tables_by_token};
 use crate::vision::ImageRows;
@@ -18,6 +22,7 @@ use crate::vision::ImageRows;
 pub(super) struct CpuAttention {
     pub cache: KvCache,
     pub layout: CacheLayout,
+    pub index_cache: Option<IndexCache>,
     /// The cache location of each token of the current pass, for each group of layers.
     places: Vec<Vec<TokenSlot>>,
     /// The log-sum-exp of the last op, if it asked for it.
@@ -39,6 +44,7 @@ impl CpuAttention {
         let shape = layout.shape;
         CpuAttention {
             layout,
+            index_cache: IndexCache::new(model, PAGE, Kind::Float),
             places: vec![],
             cache: KvCache::new(shape, []),
             lse: Panels::new(shape.heads),
@@ -54,6 +60,9 @@ impl CpuAttention {
     pub fn reserve(&mut self, config: &Config, places: &[TokenSlot], images: &ImageRows) {
         self.cache.update(|table| self.layout.advance(table, &Growth::of_steps(places, 1)));
         self.places = (0..self.layout.attention.len()).map(|group| self.layout.places(places, group)).collect();
+        if let Some(index_cache) = &mut self.index_cache {
+            index_cache.advance(self.cache.table(), places);
+        }
 
         self.rope_by_token = if images.is_empty() {
             None
@@ -73,6 +82,25 @@ impl CpuAttention {
         }
     }
 
+    /// Runs the indexer of attention op number `layer`, and returns [`Queries::hidden_keys`].
+    pub fn hidden_keys(&self, indexer: &Indexer, layer: usize, index_values: &Panels) -> Vec<Vec<bool>> {
+        let index_cache = self.index_cache.as_ref().expect("layers with an indexer have its cache");
+        let index_values = to_matrix(index_values);
+        index_cache.store(layer, &index_values);
+
+        let of_token = |(row, place): (i64, &TokenSlot)| {
+            if !indexer.is_sparse(place.sequence_len()) {
+                return vec![];
+            }
+            let pooled = index_cache.keys(layer, &SequencePages::new(self.cache.table(), &[*place], Device::Cpu));
+            // The copy gives every row the same alignment, and so the same rounding in any batch.
+            let query = index_values.get(row).copy().view([1, 1, -1]);
+            let is_hidden = hidden_keys(indexer, &query, &pooled, place.sequence_len() as i64);
+            Vec::try_from(is_hidden.view(-1)).expect("a vector of booleans")
+        };
+        (0..).zip(&self.places[0]).map(of_token).collect()
+    }
+
     /// Runs attention op number `layer` on the reserved tokens. It may overwrite `projected`.
     pub fn forward(
         &mut self,
@@ -80,9 +108,10 @@ impl CpuAttention {
         params: &CpuParams,
         layer: usize,
         projected: &mut Panels,
+        hidden_keys: &[Vec<bool>],
         out: &mut Panels,
     ) {
-        let CacheLayer { group, index: layer } = self.layout.layers[layer];
+        let CacheLayer { group, index: layer, .. } = self.layout.layers[layer];
         let places = &self.places[group];
         let dim = op.shape.dim;
         let queries = op.shape.queries();
@@ -111,11 +140,12 @@ impl CpuAttention {
         }
 
         let rope = op.rope.map(|index| &self.rope_by_token.as_ref().unwrap_or(&self.rope)[index]);
-        store(&mut self.cache, layer, qkv, places, rope, &mut self.queries);
+        let cache = self.cache.reshaped(self.layout.group_shapes[group]);
+        store(cache, layer, qkv, places, rope, &mut self.queries);
 
         let lse = op.lse.map(|_| &mut self.lse);
         let scores = kernel_scores(&op.shape);
-        attend(&self.cache, layer, &self.queries, places, &scores, out, lse);
+        attend(cache, layer, Queries { values: &self.queries, hidden_keys }, places, &scores, out, lse);
 
         if op.is_gated {
             for panel in 0..out.panels() {

@@ -95,8 +95,8 @@ pub(super) fn image_features(model: &Model, images: &ImageRows, rows: usize) -> 
 /// The final norm and the local rows of the LM head.
 pub(crate) struct CpuHead<'m> {
     rule: Norm,
-    weight: Vec<f32>,
-    bias: Vec<f32>,
+    /// The weight and the bias of the final norm, if the model has one.
+    norm: Option<[Vec<f32>; 2]>,
     head: Matrix<'m>,
     lora_term: Option<LowRank<'m>>,
     /// The LoRA term's contribution to the logits.
@@ -112,13 +112,14 @@ impl<'m> CpuHead<'m> {
             return Ok(None);
         }
         let config = &model.config;
-        let final_norm = &model.weights.norm;
         let scale = config.state_scale().unwrap_or(1.0) as f32;
-        let weight = vector(&final_norm.weight, config.norm.offset)?;
+        let norm = model.weights.norm.as_ref().map(|norm| -> Result<_> {
+            let weight = vector(&norm.weight, config.norm.offset)?.iter().map(|w| w * scale).collect();
+            Ok([weight, norm.bias.as_ref().map_or(Ok(vec![]), |bias| vector(bias, 0.0))?])
+        });
         Ok(Some(CpuHead {
             rule: config.norm,
-            weight: weight.iter().map(|w| w * scale).collect(),
-            bias: final_norm.bias.as_ref().map_or(Ok(vec![]), |bias| vector(bias, 0.0))?,
+            norm: norm.transpose()?,
             head: matrix(&model.weights.head)?,
             lora_term: table_term(model, Table::Head)?,
             term_logits: vec![],
@@ -134,8 +135,10 @@ impl<'m> CpuHead<'m> {
 
     /// Soft-capped logits of rows of the residual, `[rows, tokens]`.
     pub fn logits(&mut self, residual: &Panels, out: &mut Vec<f32>) {
-        let normed = &mut self.normed;
-        norm(&self.rule, &self.weight, &self.bias, residual, normed);
+        match &self.norm {
+            Some([weight, bias]) => norm(&self.rule, weight, bias, residual, &mut self.normed),
+            None => self.normed.clone_from(residual),
+        }
         out.resize(residual.rows() * self.tokens(), 0.0);
         logits(&self.normed, &self.head, out);
 

@@ -3,17 +3,20 @@
 //! The keys and values of each sequence, its chunk's included, are gathered from the KV cache. They outnumber the queries, so the
 //! causal mask is aligned to the bottom right.
 
-use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Indexer};
 use rlhf_kernels::flash::{self, Sequences, efficient};
 use tch::{Kind, Tensor};
 
 use super::latent::LatentAttention;
 use super::{CudaExecutor, Launched};
 use crate::executors::PrefillChunk;
+use crate::executors::cache_layout::CacheView;
+use crate::executors::index_cache::{IndexCache, SequencePages};
 use crate::ops::attention::has_efficient;
+use crate::ops::attention::indexer::hidden_keys;
 use crate::sizes::SIZES;
 
-/// The attention of one prefill pass, for one group of layers.
+/// The attention of one prefill pass, for one view of the KV cache.
 pub(super) struct CachedAttention {
     shape: AttentionConfig,
     /// The number of queries and of keys of each sequence.
@@ -24,11 +27,21 @@ pub(super) struct CachedAttention {
     flash: Option<Sequences>,
     /// None where memory-efficient attention does not replace it.
     efficient: Option<efficient::Sequences>,
+    /// The pages of the sequences, if an indexer hides keys in any of them.
+    sparse: Option<SequencePages>,
+}
+
+/// A layer's indexer, with the index values of the pass. Their keys are in the cache already.
+pub(super) struct CachedIndex<'i> {
+    pub indexer: Indexer,
+    pub cache: &'i IndexCache,
+    pub layer: usize,
+    pub values: &'i Tensor,
 }
 
 impl CachedAttention {
-    pub fn new(executor: &CudaExecutor, group: usize, chunks: &[PrefillChunk]) -> Self {
-        let shape = executor.layout.attention[group];
+    pub fn new(executor: &CudaExecutor, view: CacheView, chunks: &[PrefillChunk]) -> Self {
+        let shape = executor.layout.attention[view.group];
         let mut lengths = vec![];
         let mut keys = vec![];
         for chunk in chunks {
@@ -46,14 +59,17 @@ impl CachedAttention {
 
         let kind = executor.model.flat.kind();
         let device = executor.model.device();
-        let has_flash = shape.cap.is_none() && flash::serves(device, kind, shape.dim);
         let longest = lengths.iter().map(|(_, keys)| *keys as usize).max().unwrap_or(0);
-        let is_efficient = !has_flash && has_efficient(&shape, longest, kind, device);
+        let is_sparse = executor.model.config.indexer.is_some_and(|indexer| indexer.is_sparse(longest));
+        let has_flash = !is_sparse && shape.cap.is_none() && flash::serves(device, kind, shape.dim);
+        let is_efficient = !is_sparse && !has_flash && has_efficient(&shape, longest, kind, device);
+        let last_tokens = || Vec::from_iter(chunks.iter().filter_map(|chunk| chunk.places().last()));
 
         CachedAttention {
+            sparse: is_sparse.then(|| SequencePages::new(&executor.slots.pages, &last_tokens(), device)),
             efficient: is_efficient.then(|| efficient::Sequences::new(&lengths, shape.scale, device)),
             shape,
-            rows: executor.cache_rows(group, keys),
+            rows: executor.cache_rows(view, keys),
             flash: has_flash.then(|| Sequences::new(&lengths, shape.scale, shape.window, device)),
             lengths,
         }
@@ -65,6 +81,7 @@ impl CachedAttention {
         &self,
         op: &AttentionOp,
         latent: Option<LatentAttention>,
+        index: Option<CachedIndex>,
         qkv: &Tensor,
         cache: &[Tensor; 2],
     ) -> Launched<(Tensor, Option<Tensor>)> {
@@ -93,14 +110,27 @@ impl CachedAttention {
         let [k, v] = [k, v].map(|rows| rows.split_with_sizes(&key_counts, 0));
         let mut out = vec![];
         let mut lse = vec![];
+        let mut first_query = 0;
         for (i, q) in q.split_with_sizes(&query_counts, 0).iter().enumerate() {
             let [k, v] = [&k[i], &v[i]].map(|rows| rows.to_kind(Kind::Float).transpose(0, 1));
             let block_queries = (SIZES.function_elements / (shape.heads as i64 * key_counts[i])).max(1);
+            let sparse = index.as_ref().zip(self.sparse.as_ref());
+            let pooled = sparse.map(|(index, pages)| index.cache.keys(index.layer, &pages.narrow(i as i64, 1)));
+
             let mut end = key_counts[i] - query_counts[i];
             for q in q.split(block_queries, 0) {
                 let count = q.size()[0];
                 end += count;
-                let scores = self.scores(&q, &k.narrow(1, 0, end));
+                let mut scores = self.scores(&q, &k.narrow(1, 0, end));
+                if let Some((CachedIndex { indexer, values, .. }, pooled)) = index.as_ref().zip(pooled.as_ref())
+                    && indexer.is_sparse(end as usize)
+                {
+                    let index_values = values.narrow(0, first_query, count).unsqueeze(0);
+                    let pooled = pooled.narrow(1, 0, end / indexer.block as i64);
+                    let _ = scores.masked_fill_(&hidden_keys(indexer, &index_values, &pooled, end), f64::NEG_INFINITY);
+                }
+                first_query += count;
+
                 let weights = scores.softmax(-1, Kind::Float).view([kv_heads, -1, end]);
                 let by_head = weights.bmm(&v.narrow(1, 0, end)).view([-1, count, dim]);
                 out.push(by_head.transpose(0, 1).to_kind(qkv.kind()).flatten(1, 2));

@@ -16,6 +16,9 @@ use tch::{Kind, Tensor};
 use super::CudaExecutor;
 use crate::Model;
 use crate::counts;
+use crate::executors::cache_layout::CacheView;
+use crate::executors::index_cache::SequencePages;
+use crate::executors::pass_inputs::PassInputs;
 use crate::fault::{Result, guarded};
 use crate::ops::attention::kernel_scores;
 use crate::ops::logits_kind;
@@ -43,8 +46,10 @@ pub fn capture_failure() -> Option<&'static str> {
 pub struct CudaGraphStep {
     /// Steps taken since [`CudaGraphStep::begin`], i64 `[1]`. The kernels add it to the rows' positions.
     pub counter: Tensor,
-    /// The tables of each group of attention layers.
+    /// The tables of each view of the KV cache.
     pub(super) tables: Vec<GroupTables>,
+    /// The pages of the rows' sequences, if an indexer hides keys from any of them.
+    pub(super) sparse: Option<SequencePages>,
     /// Address of each row's recurrent state.
     pub(super) state_rows: StateTable,
     pub(super) buffers: StepBuffers,
@@ -65,7 +70,7 @@ struct CapturedGraph {
     traffic: Counts,
 }
 
-/// The places of a step's rows in the KV cache, for one group of attention layers.
+/// The places of a step's rows in the KV cache, for one of its views.
 #[derive(Debug)]
 pub(super) struct GroupTables {
     /// Slot mapping: where each row writes its key and value.
@@ -80,7 +85,11 @@ pub(super) struct GroupTables {
 #[derive(Debug)]
 pub(super) struct StepBuffers {
     rows: i64,
+    /// The residual before the first local layer, which most models update in place.
     pub residual: Tensor,
+    /// The residual after the last local layer. It shares the memory of `residual`, unless their widths differ.
+    pub output: Tensor,
+    pub pass_inputs: PassInputs,
     /// The normed input of each block that runs in parallel.
     pub inputs: Vec<Tensor>,
     /// The other values of a block, flat.
@@ -110,17 +119,19 @@ impl CudaGraphStep {
     pub(super) fn new(executor: &CudaExecutor, rows: usize) -> Result<CudaGraphStep> {
         let CudaExecutor { model, layout, .. } = executor;
         let device = model.device();
-        let tables = |shape| -> Result<GroupTables> {
+        let tables = |&CacheView { group, .. }| -> Result<GroupTables> {
+            let shape = layout.group_shapes[group];
             Ok(GroupTables {
-                writes: SlotMapping::idle(layout.shape, rows, device)?,
-                reads: AttentionPlan::idle(layout.shape, &kernel_scores(shape), rows, device)?,
+                writes: SlotMapping::idle(shape, rows, device)?,
+                reads: AttentionPlan::idle(shape, &kernel_scores(&layout.attention[group]), rows, device)?,
                 plain: None,
             })
         };
         let is_captured = FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
         Ok(CudaGraphStep {
             counter: Tensor::zeros([1], (Kind::Int64, device)),
-            tables: layout.attention.iter().map(tables).collect::<Result<_>>()?,
+            tables: layout.views.iter().map(tables).collect::<Result<_>>()?,
+            sparse: None,
             state_rows: StateTable::idle(rows, device),
             buffers: StepBuffers::new(model, rows as i64),
             graphs: (is_captured && model.has_cuda_graph()).then(Vec::new),
@@ -142,12 +153,13 @@ impl CudaGraphStep {
         let _ = self.counter.zero_();
 
         let mut kept_addresses = true;
-        for (group, tables) in self.tables.iter_mut().enumerate() {
-            let places = &executor.layout.places(places, group);
-            tables.writes.refill(executor.slots, places, steps)?;
-            kept_addresses &= tables.reads.refill(executor.slots, places, steps)?;
+        for (view, tables) in executor.layout.views.iter().zip(&mut self.tables) {
+            let places = &executor.layout.places(places, view.group);
+            let slots = &executor.layout.addresses(executor.slots, *view);
+            tables.writes.refill(slots, places, steps)?;
+            kept_addresses &= tables.reads.refill(slots, places, steps)?;
             if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
-                tables.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
+                tables.plain = Some(PagedRows::new(slots, places, steps, self.counter.device()));
             }
         }
 
@@ -159,11 +171,23 @@ impl CudaGraphStep {
             self.buffers.scratch = Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
         }
 
+        let indexer = executor.index_cache.and(executor.model.config.indexer);
+        let is_sparse =
+            indexer.is_some_and(|indexer| places.iter().any(|place| indexer.is_sparse(place.sequence_len())));
+        self.sparse = is_sparse.then(|| SequencePages::new(&executor.slots.pages, places, self.counter.device()));
+
         if let Some(states) = executor.states {
             let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
             states.fill(&mut self.state_rows, &slots);
         }
         Ok(())
+    }
+
+    /// Copies the inputs of the first rows from the host. They hold for one step.
+    pub(crate) fn upload(&self, inputs: &PassInputs) {
+        for (input, values) in inputs {
+            self.buffers.pass_inputs[input].narrow(0, 0, values.size()[0]).copy_(values);
+        }
     }
 
     /// Replays the CUDA graph of `work`, capturing it the first time that sequences are about this long. If any
@@ -249,9 +273,19 @@ impl StepBuffers {
         let symmetric = model.groups.tensor.symmetric_tensor(&[rows, config.hidden as i64], kind);
         let symmetric = symmetric.filter(|_| FastPath::SymmetricAllReduce.is_enabled());
 
+        let [input_width, output_width] = model.stage_widths();
+        let residual = matrix(input_width, model.residual_kind());
+        let zeros = |(input, width)| (input, matrix(width, kind).zero_());
+
         StepBuffers {
             rows,
-            residual: matrix(config.hidden, model.residual_kind()),
+            output: if output_width == input_width {
+                residual.shallow_clone()
+            } else {
+                matrix(output_width, residual.kind())
+            },
+            residual,
+            pass_inputs: model.input_widths().into_iter().map(zeros).collect(),
             inputs: (0..blocks_at_once).map(|_| hidden()).collect(),
             values: values.into_iter().map(flat).collect(),
             temporaries: temporaries.map(flat),

@@ -10,8 +10,11 @@ mod graph_cache;
 mod latent;
 mod norm;
 mod prefill;
+mod sparse_attention;
 
-use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, Op, Output};
+use rlhf_checkpoint::layers::{
+    ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, Op, Output, ResidualOps, StreamFunction,
+};
 use rlhf_checkpoint::targets::Table;
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
@@ -25,19 +28,22 @@ use rlhf_kernels::{FastPath, KernelError};
 use tch::Tensor;
 
 use super::cache_layout::{CacheLayer, CacheLayout};
-use super::{StateLayers, delta_weights, tensors};
+use super::history::TokenHistory;
+use super::index_cache::IndexCache;
+use super::tensor_ops::{TensorOps, inputs_of};
+use super::{StateLayers, delta_weights};
 use crate::Model;
 use crate::fault::Result;
 use crate::ops::attention::{gated_parts, kernel_scores, queries_and_keys};
 use crate::ops::linear::{Linear, LoraTerm, Weight};
 use crate::ops::{function, logits_into, mlp, moe};
-use crate::params::weights::NormWeights;
 use cuda_graph::StepBuffers;
 pub use cuda_graph::{CAPTURED, CudaGraphStep, capture_failure};
 pub(crate) use graph_cache::{GraphCache, GraphSteps};
 use latent::LatentAttention;
 pub use norm::BoundNorm;
 use norm::Residual;
+use sparse_attention::SparseAttention;
 
 /// The result of launching a kernel.
 type Launched<T = ()> = std::result::Result<T, KernelError>;
@@ -52,23 +58,39 @@ pub struct CudaExecutor<'m> {
     pub slots: &'m PagedLayout,
     pub layout: &'m CacheLayout,
     pub states: Option<&'m States>,
+    pub history: Option<&'m TokenHistory>,
+    pub index_cache: Option<&'m IndexCache>,
+}
+
+/// The progress of a step through the layers.
+struct StepProgress {
+    residual: Residual,
+    numbering: StateLayers,
+    tensor_ops: TensorOps,
+    /// The logits by which the current block writes to the residual's streams.
+    write_logits: Option<Tensor>,
+    /// The experts that each MoE layer has selected.
+    selected: Vec<Tensor>,
 }
 
 impl Model {
     /// Whether the decoding kernels support the widths of its heads.
     pub fn has_cuda_decoder(&self) -> bool {
         // All pipeline stages must agree, so the whole model decides.
-        let dim = self.layout.descriptions.first().and_then(Layer::latent_width).unwrap_or(self.config.head_dim);
+        let latent = self.layout.descriptions.first().and_then(Layer::latent_width);
+        let dims = self.config.kv_heads_by_kind().both().map(|heads| latent.unwrap_or(heads.dim));
         let delta = self.config.delta.as_ref();
         let widest = delta.map(|delta| delta.shape.key_dim.max(delta.shape.value_dim));
-        dim <= LARGEST_HEAD && dim.is_multiple_of(4) && widest.is_none_or(|width| width <= States::WIDEST)
+        dims.iter().all(|dim| *dim <= LARGEST_HEAD && dim.is_multiple_of(4))
+            && widest.is_none_or(|width| width <= States::WIDEST)
     }
 
-    /// Whether a decode step can be captured. Without its kernels, an MoE synchronises with the host.
+    /// Whether a decode step can be captured. Without its kernels, an MoE synchronises with the host. The shapes in
+    /// an indexer change with every step.
     pub fn has_cuda_graph(&self) -> bool {
         let has_kernels = |experts| MoePath::has_kernels(experts, self.flat.kind(), self.device());
         let routing = self.config.routing.as_ref();
-        routing.is_none_or(|routing| has_kernels(routing.experts))
+        self.config.indexer.is_none() && routing.is_none_or(|routing| has_kernels(routing.experts))
     }
 }
 
@@ -93,7 +115,7 @@ impl CudaExecutor<'_> {
         }
 
         // A copy, since the next step overwrites the residual before this one has arrived.
-        stages.send(&buffers.residual.copy(), stages.group_rank() + 1)?;
+        stages.send(&buffers.output.copy(), stages.group_rank() + 1)?;
         Ok(None)
     }
 
@@ -135,38 +157,48 @@ impl CudaExecutor<'_> {
     fn run_layers(&self, step: &CudaGraphStep) -> Result<()> {
         let model = self.model;
         let buffers = &step.buffers;
-        let mut numbering = StateLayers::default();
-        let mut selected = vec![];
-        let mut residual = Residual::new(&buffers.residual);
+        let inputs = buffers.pass_inputs.iter().map(|(input, values)| (*input, values.shallow_clone()));
+        let mut progress = StepProgress {
+            residual: Residual::new(&buffers.residual),
+            numbering: StateLayers::default(),
+            tensor_ops: TensorOps::new(model.flat.kind(), inputs.collect()),
+            write_logits: None,
+            selected: vec![],
+        };
 
         for (layer, params) in model.layout.descriptions.iter().zip(&model.weights.layers) {
+            self.map_residual(&layer.prologue, params, &mut progress);
             // Parallel blocks both read the residual before either adds to it.
             let blocks_at_once = if layer.is_parallel { 2 } else { 1 };
             for blocks in layer.blocks.chunks(blocks_at_once) {
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
-                    let norm = block.norm.as_ref().map(|op| BoundNorm::new(op, params));
-                    residual.norm_into(&self.gpu, norm, &mut input.shallow_clone())?;
+                    self.read_residual(block, params, &mut progress, &mut input.shallow_clone())?;
                 }
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
-                    let x = self.run_ops(block, params, input, step, &mut numbering)?;
-                    self.add_output(block, params, &x, buffers, &mut residual, &mut selected)?;
+                    let x = self.run_ops(block, params, input, step, &mut progress)?;
+                    self.add_output(block, params, &x, buffers, &mut progress)?;
                 }
             }
+            self.map_residual(&layer.epilogue, params, &mut progress);
         }
 
+        let StepProgress { mut residual, selected, .. } = progress;
         if !selected.is_empty() {
             let _ = Tensor::stack_out(&buffers.selected, &selected, 0);
         }
         if !model.shard.is_last() {
-            residual.flush();
+            let output = residual.flush();
+            if output.data_ptr() != buffers.output.data_ptr() {
+                buffers.output.shallow_clone().copy_(output);
+            }
             return Ok(());
         }
 
         let config = &model.config;
         let mut normed = buffers.inputs[0].shallow_clone();
-        let NormWeights { weight, bias } = &model.weights.norm;
-        let norm = BoundNorm { rule: &config.norm, weight, bias: bias.as_ref() };
-        residual.norm_into(&self.gpu, Some(norm), &mut normed)?;
+        let norm = model.weights.norm.as_ref();
+        let norm = norm.map(|norm| BoundNorm { rule: &config.norm, weight: &norm.weight, bias: norm.bias.as_ref() });
+        residual.norm_into(&self.gpu, norm, &mut normed)?;
         if let Some(scale) = config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
@@ -185,6 +217,44 @@ impl CudaExecutor<'_> {
         Ok(())
     }
 
+    /// Replaces the residual by the result of a prologue or an epilogue.
+    fn map_residual(&self, ops: &ResidualOps, params: &[Weight], progress: &mut StepProgress) {
+        if !ops.is_empty() {
+            progress.residual = Residual::new(&self.residual_values(ops, params, progress)[ops.result]);
+        }
+    }
+
+    /// Computes a block's input: the normed residual, or the mix of its streams.
+    fn read_residual(
+        &self,
+        block: &Block,
+        params: &[Weight],
+        progress: &mut StepProgress,
+        input: &mut Tensor,
+    ) -> Launched {
+        let Some(streams) = &block.streams else {
+            let norm = block.norm.as_ref().map(|op| BoundNorm::new(op, params));
+            return progress.residual.norm_into(&self.gpu, norm, input);
+        };
+        let values = self.residual_values(&streams.read, params, progress);
+        input.copy_(&values[streams.read.result]);
+        progress.write_logits = Some(values[streams.write_logits].shallow_clone());
+        Ok(())
+    }
+
+    fn residual_values(&self, ops: &ResidualOps, params: &[Weight], progress: &mut StepProgress) -> Vec<Tensor> {
+        let unfold = |op, x: &Tensor| self.history().unfold(progress.numbering.next(&Op::Unfold(op)), x);
+        progress.tensor_ops.residual_values(ops, params, progress.residual.flush(), unfold)
+    }
+
+    fn history(&self) -> &TokenHistory {
+        self.history.expect("layers that unfold have a history")
+    }
+
+    fn index_cache(&self) -> &IndexCache {
+        self.index_cache.expect("layers with an indexer have its cache")
+    }
+
     /// Runs a block's ops and returns the value that its output reads.
     fn run_ops(
         &self,
@@ -192,20 +262,21 @@ impl CudaExecutor<'_> {
         params: &[Weight],
         input: &Tensor,
         step: &CudaGraphStep,
-        numbering: &mut StateLayers,
+        progress: &mut StepProgress,
     ) -> Launched<Tensor> {
+        let StepProgress { numbering, tensor_ops, .. } = progress;
         let buffers = &step.buffers;
         let mut values: Vec<Tensor> = block.widths.iter().map(|_| Tensor::new()).collect();
         values[INPUT] = input.shallow_clone();
 
         for node in block.decoding_ops() {
-            let x = &values[node.inputs[0]];
+            let inputs = inputs_of(node, &values);
             let layer = numbering.next(&node.op);
             let mut out = buffers.view(&buffers.values[node.output], block.widths[node.output]);
             match &node.op {
-                Op::Linear(op) => project(op, params, x, buffers, &mut out),
+                Op::Linear(op) => project(op, params, &inputs[0], buffers, &mut out),
                 Op::Attention(op) => {
-                    self.attention(op, params, layer, x, step, &mut out)?;
+                    self.attention(op, params, layer, &inputs, step, &mut out)?;
                     if let Some(id) = op.lse {
                         values[id] = buffers.lse.shallow_clone();
                     }
@@ -214,12 +285,10 @@ impl CudaExecutor<'_> {
                     let states = self.states.expect("gated DeltaNet layers have states");
                     let weights = delta_weights(op, |id| params[id].matrix.dense());
                     let rows = &step.state_rows;
-                    states.advance_on_gpu(&self.gpu, layer, &weights, rows, x, &mut out)?;
+                    states.advance_on_gpu(&self.gpu, layer, &weights, rows, &inputs[0], &mut out)?;
                 }
-                Op::Function(function, ids) => {
-                    let inputs: Vec<Tensor> = node.inputs.iter().map(|id| values[*id].shallow_clone()).collect();
-                    out = function::forward(*function, &inputs, &tensors(ids, params));
-                }
+                Op::Unfold(_) => out = self.history().unfold(layer, &inputs[0]),
+                op => out = tensor_ops.forward(op, params, &inputs, block.widths[node.output]),
             }
             values[node.output] = out;
         }
@@ -234,26 +303,26 @@ impl CudaExecutor<'_> {
             &cached,
             params,
             numbering.next(&Op::Attention(cached)),
-            &latent.absorb(&values),
+            &[latent.absorb(&values)],
             step,
             &mut out,
         )?;
         Ok(latent.project_values(&out))
     }
 
-    /// Adds a block's output to the residual. `selected` receives an MoE's experts.
+    /// Adds a block's output to the residual.
     fn add_output(
         &self,
         block: &Block,
         params: &[Weight],
         x: &Tensor,
         buffers: &StepBuffers,
-        stream: &mut Residual,
-        selected: &mut Vec<Tensor>,
+        progress: &mut StepProgress,
     ) -> Result<()> {
         // The output of a parallel block may be pending in `partial`, which this one overwrites.
-        let mut residual = stream.flush().shallow_clone();
-        let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1 && residual.kind() == x.kind();
+        let mut residual = progress.residual.flush().shallow_clone();
+        let is_plain_sum = block.post_norm.is_none() && block.streams.is_none();
+        let is_fused = is_plain_sum && self.model.shard.tp.count == 1 && residual.kind() == x.kind();
 
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
@@ -280,7 +349,7 @@ impl CudaExecutor<'_> {
             }
             Output::Moe(op) => {
                 let routes = moe::route(op, params, x);
-                selected.push(routes.experts.shallow_clone());
+                progress.selected.push(routes.experts.shallow_clone());
                 (buffers.for_all_reduce(moe::forward(op, params, x, routes, None).0), None)
             }
         };
@@ -293,9 +362,14 @@ impl CudaExecutor<'_> {
         if let Some(bias) = bias {
             sum += bias;
         }
+        if let Some(logits) = progress.write_logits.take() {
+            progress.residual =
+                Residual::new(&function::forward(StreamFunction::Write.into(), &[residual, sum, logits], &[]));
+            return Ok(());
+        }
         match &block.post_norm {
             None if is_added => {}
-            None => stream.add_later(sum),
+            None => progress.residual.add_later(sum),
             Some(op) => BoundNorm::new(op, params).add(&self.gpu, &sum, &mut residual)?,
         }
         Ok(())
@@ -307,10 +381,11 @@ impl CudaExecutor<'_> {
         op: &AttentionOp,
         params: &[Weight],
         layer: usize,
-        projected: &Tensor,
+        inputs: &[Tensor],
         step: &CudaGraphStep,
         out: &mut Tensor,
     ) -> Launched {
+        let projected = &inputs[0];
         let shape = &op.shape;
         let buffers = &step.buffers;
         let heads = [-1, shape.dim as i64];
@@ -353,11 +428,11 @@ impl CudaExecutor<'_> {
         let angles = angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
         let input = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
 
-        let CacheLayer { group, index } = self.layout.layers[layer];
-        let tables = &step.tables[group];
-        let cache = self.kv_cache.tensors(index);
+        let CacheLayer { view, tensor, .. } = self.layout.layers[layer];
+        let tables = &step.tables[view];
+        let cache = self.kv_cache.tensors(tensor);
         let counter = Span::of(&step.counter)?;
-        let layer = self.kv_cache.layer(index);
+        let kv_layer = self.kv_cache.layer(tensor);
         let fallback = |path: FastPath| if path.is_enabled() { None } else { tables.plain.as_ref() };
 
         if let Some(rows) = fallback(FastPath::KvStore) {
@@ -367,11 +442,16 @@ impl CudaExecutor<'_> {
             rows.store(&step.counter, &qkv, per_head, rope, cache, &queries)?;
         } else {
             let queries = Out::of(&mut queries)?;
-            tables.writes.store(&self.gpu, counter, &input, QkvOutput { queries, layer })?;
+            tables.writes.store(&self.gpu, counter, &input, QkvOutput { queries, layer: kv_layer })?;
+        }
+        if let Some(index_values) = inputs.get(1) {
+            self.index_cache().store(layer, index_values);
         }
 
         let mut lse = op.lse.map(|_| buffers.lse.shallow_clone());
-        if let Some(rows) = fallback(FastPath::DecodeAttention) {
+        if let Some((indexer, sequences)) = op.indexer.zip(step.sparse.as_ref()) {
+            SparseAttention { executor: self, shape, indexer, layer }.forward(sequences, &queries, &inputs[1], out);
+        } else if let Some(rows) = fallback(FastPath::DecodeAttention) {
             let scores = kernel_scores(shape);
             rows.attend(&step.counter, &scores, cache, &queries, (out, lse.as_ref()));
         } else {
@@ -380,7 +460,7 @@ impl CudaExecutor<'_> {
             let outputs = (Out::of(out)?, lse.as_mut().map(Out::of).transpose()?);
             let scratch = Out::of(&mut scratch)?;
             let queries = Span::of(&queries)?;
-            reads.attend(&self.gpu, counter, layer, scratch, queries, outputs)?;
+            reads.attend(&self.gpu, counter, kv_layer, scratch, queries, outputs)?;
         }
 
         if let Some(mut gates) = gates {

@@ -30,6 +30,8 @@ pub struct Leftovers {
     pub tower: Vec<String>,
     /// Files of weights that are not opened.
     pub files: Vec<String>,
+    /// Tensors of the adapter for modules that the model never runs.
+    pub adapter_tensors: Vec<String>,
     /// Settings of the adapter that are ignored, as `key: value`.
     pub adapter_settings: Vec<String>,
     /// Modules that the adapter's configuration lists, but for which it has no tensors.
@@ -58,6 +60,7 @@ impl Checkpoint {
         if let Some(peft) = &self.peft {
             opened.push(peft.path.clone());
             leftovers.adapter_settings.clone_from(&peft.adapter.unread);
+            leftovers.adapter_tensors.clone_from(&peft.unused);
             if let Some(revision) = &peft.adapter.revision
                 && !files::is_snapshot(&self.dir)
             {

@@ -1,4 +1,4 @@
-//! Attention in plain libtorch ops, for f64, soft caps, sliding windows without FlashAttention, and as the fallback.
+//! Attention in plain libtorch ops, for f64, soft caps, sparse attention, windows without FlashAttention, and as the fallback.
 //!
 //! Queries are gathered into blocks of equal length, each with the keys that it may see. Query heads that share a KV head
 //! become further queries of it, so keys are never repeated. Responses of unequal length in one block are padded.
@@ -13,7 +13,8 @@ use rlhf_checkpoint::layers::AttentionConfig;
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Kind, Tensor};
 
-use super::{first_query, keys_and_values};
+use super::indexer::{hidden_keys, pooled_keys};
+use super::{KeyIndex, first_query, keys_and_values};
 use crate::ops::wide;
 
 /// The maximum number of consecutive queries in a block.
@@ -114,13 +115,14 @@ impl BlockAttention {
         &self,
         qkv: &Tensor,
         gathered: Option<&Tensor>,
+        index: Option<&KeyIndex>,
         mut saved: Option<&mut Vec<Option<Tensor>>>,
     ) -> Tensor {
         let shape = [qkv.size()[0], self.shape.queries() as i64];
         let mut out = Tensor::empty(shape, (qkv.kind(), qkv.device()));
         for block in &self.blocks {
             let [q, k, v] = block.gather(&self.shape, qkv, gathered);
-            let probabilities = self.scores(block, &q, &k).softmax(-1, q.kind());
+            let probabilities = self.scores(block, &q, &k, index).softmax(-1, q.kind());
             block.scatter(&mut out, &probabilities.bmm(&v));
             if let Some(saved) = &mut saved {
                 saved.push((block.keys <= MAX_SAVED_KEYS).then_some(probabilities));
@@ -130,12 +132,12 @@ impl BlockAttention {
     }
 
     /// The log-sum-exp of the scores, `[tokens, heads]`.
-    pub fn lse(&self, qkv: &Tensor, gathered: Option<&Tensor>) -> Tensor {
+    pub fn lse(&self, qkv: &Tensor, gathered: Option<&Tensor>, index: Option<&KeyIndex>) -> Tensor {
         let shape = [qkv.size()[0], self.shape.heads as i64];
         let mut lse = Tensor::empty(shape, (wide(qkv.kind()), qkv.device()));
         for block in &self.blocks {
             let [q, k, _] = block.gather(&self.shape, qkv, gathered);
-            block.scatter(&mut lse, &self.scores(block, &q, &k).logsumexp(-1, true));
+            block.scatter(&mut lse, &self.scores(block, &q, &k, index).logsumexp(-1, true));
         }
         lse
     }
@@ -145,6 +147,7 @@ impl BlockAttention {
         &self,
         qkv: &Tensor,
         gathered: Option<&Tensor>,
+        index: Option<&KeyIndex>,
         saved: &[Option<Tensor>],
         d_out: &Tensor,
         d_lse: Option<&Tensor>,
@@ -160,7 +163,7 @@ impl BlockAttention {
             let [q, k, v] = block.gather(shape, qkv, gathered);
             let probabilities = match saved {
                 Some(saved) => saved.shallow_clone(),
-                None => self.scores(block, &q, &k).softmax(-1, q.kind()),
+                None => self.scores(block, &q, &k, index).softmax(-1, q.kind()),
             };
 
             let d_out = block.gather_gradient(d_out);
@@ -187,7 +190,7 @@ impl BlockAttention {
     }
 
     /// Scaled, soft-capped and masked scores.
-    fn scores(&self, block: &QueryBlock, q: &Tensor, k: &Tensor) -> Tensor {
+    fn scores(&self, block: &QueryBlock, q: &Tensor, k: &Tensor, index: Option<&KeyIndex>) -> Tensor {
         let scores = match self.shape.cap {
             // With beta = 0 the first operand is not read.
             None => Tensor::empty([1], (q.kind(), q.device())).baddbmm(q, &k.transpose(-2, -1), 0.0, self.shape.scale),
@@ -202,6 +205,11 @@ impl BlockAttention {
         // A sliding window hides the first keys from the last queries.
         if let Some(side) = self.shape.window.map(|window| keys + 1 - window as i64).filter(|side| *side > 1) {
             let _ = by_head.narrow(2, queries - side, side).narrow(3, 0, side).g_add_(&triangle(side).tr());
+        }
+
+        if let Some(index) = index.filter(|index| index.indexer.is_sparse(keys as usize)) {
+            let mut by_span = scores.view([block.count, -1, queries, keys]);
+            let _ = by_span.masked_fill_(&block.hidden_keys(index).unsqueeze(1), f64::NEG_INFINITY);
         }
         scores
     }
@@ -290,6 +298,15 @@ impl QueryBlock {
         [q, by_head(0), by_head(1)]
     }
 
+    /// The keys that an indexer hides, bool `[count, queries, keys]`.
+    fn hidden_keys(&self, KeyIndex { indexer, values }: &KeyIndex) -> Tensor {
+        let step = indexer.block as i64;
+        let pooled_rows = self.key_rows.view([self.count, -1]).slice(1, step - 1, None, step).flatten(0, 1);
+        let pooled = pooled_keys(indexer, values).index_select(0, &pooled_rows).unflatten(0, [self.count, -1]);
+        let queries = values.index_select(0, &self.query_rows).unflatten(0, [self.count, -1]);
+        hidden_keys(indexer, &queries, &pooled, self.keys)
+    }
+
     /// The rows of a gradient in the layout of the queries, 0 at padding.
     fn gather_gradient(&self, gradient: &Tensor) -> Tensor {
         let mut rows = gradient.index_select(0, &self.query_rows);
@@ -350,7 +367,7 @@ mod tests {
                 true,
             );
             let expected = expected.transpose(1, 2).reshape([TOKENS, -1]);
-            assert!(attention.forward(&qkv, None, None).allclose(&expected, 1e-4, 1e-5, false), "{window:?}");
+            assert!(attention.forward(&qkv, None, None, None).allclose(&expected, 1e-4, 1e-5, false), "{window:?}");
         }
     }
 }

@@ -6,9 +6,10 @@
 mod blocks;
 mod efficient;
 mod flash;
+pub(crate) mod indexer;
 pub mod qk_norm;
 
-use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Indexer};
 use rlhf_kernels::FastPath;
 use rlhf_kernels::attention::gpu::CacheContents;
 use rlhf_kernels::attention::{AttentionShape, ScoreConfig};
@@ -40,6 +41,21 @@ enum AttentionBackend {
     Blocks(BlockAttention),
 }
 
+/// The inputs of an attention op.
+pub struct AttentionInputs {
+    /// Fused queries, keys and values, which the op may overwrite.
+    pub projected: Tensor,
+    /// The index value of each token, if attention is sparse.
+    pub index_values: Option<Tensor>,
+}
+
+/// An indexer with the index value of each token.
+#[derive(Debug)]
+struct KeyIndex {
+    indexer: Indexer,
+    values: Tensor,
+}
+
 /// Activations of an attention op that its backward pass needs.
 #[derive(Debug)]
 pub struct SavedAttention {
@@ -47,6 +63,7 @@ pub struct SavedAttention {
     pub qkv: Tensor,
     /// The keys and values of all context-parallel ranks. The backward pass gathers them again if they were freed.
     pub gathered: Option<Tensor>,
+    index: Option<KeyIndex>,
     unnormed: Option<qk_norm::Unnormed>,
     /// The sigmoids of the output gates, and the gated output.
     gates: Option<[Tensor; 2]>,
@@ -69,16 +86,20 @@ impl PackedAttention {
     /// Chooses the backend and plans the attention of `branches`. Under context parallelism, the branches hold this
     /// rank's tokens, numbered by their rows in the all-gathered keys.
     pub fn new(
-        shape: AttentionConfig,
+        op: &AttentionOp,
         branches: &[Branch],
         context: Option<&ContextParallel>,
         (kind, device): (Kind, Device),
     ) -> PackedAttention {
+        let shape = op.shape;
         let local_keys = branches.last().map_or(0, |branch| branch.tokens.end);
         let keys = context.map_or(local_keys, |context| context.rows() as usize);
         let longest = branches.iter().map(|branch| branch.position() + branch.tokens.len()).max().unwrap_or(0);
 
-        let backend = if has_flash(shape.cap, shape.dim, kind, device) {
+        let backend = if op.indexer.is_some_and(|indexer| indexer.is_sparse(longest)) {
+            // No kernel takes a mask.
+            AttentionBackend::Blocks(BlockAttention::new(&shape, branches, device))
+        } else if has_flash(shape.cap, shape.dim, kind, device) {
             AttentionBackend::Flash(FlashAttention::new(shape, branches, keys, device))
         } else if has_efficient(&shape, longest, kind, device) {
             AttentionBackend::Efficient(EfficientAttention::new(shape, branches, keys, device))
@@ -91,7 +112,7 @@ impl PackedAttention {
         PackedAttention { shape, backend, context: context.cloned() }
     }
 
-    /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp. It may overwrite `projected`.
+    /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp.
     ///
     /// `cache_hook` gets the queries, keys and values after RoPE, and may compute the softmax over a KV cache instead.
     pub fn forward(
@@ -99,11 +120,12 @@ impl PackedAttention {
         op: &AttentionOp,
         params: &[Weight],
         rope: &RopeTables,
-        projected: Tensor,
+        inputs: AttentionInputs,
         mode: Mode,
         cache_hook: impl FnOnce(&Tensor) -> Option<(Tensor, Option<Tensor>)>,
     ) -> (Tensor, Option<Tensor>, SavedAttention) {
-        let mut qkv = projected;
+        let index = op.indexer.zip(inputs.index_values).map(|(indexer, values)| KeyIndex { indexer, values });
+        let mut qkv = inputs.projected;
         let mut gates = None;
         if op.is_gated {
             let [queries, logits, rest] = gated_parts(&op.shape, &qkv);
@@ -116,7 +138,7 @@ impl PackedAttention {
         let (mut out, lse, softmax) = match cache_hook(&qkv) {
             Some((out, lse)) => (out, lse, None),
             None => {
-                let (out, lse, saved) = self.attend(op, &qkv, gathered.as_ref(), mode);
+                let (out, lse, saved) = self.attend(op, &qkv, gathered.as_ref(), index.as_ref(), mode);
                 (out, lse, Some(saved))
             }
         };
@@ -125,7 +147,7 @@ impl PackedAttention {
             out = &out * &gates;
             [gates, out.shallow_clone()]
         });
-        (out, lse, SavedAttention { qkv, gathered, unnormed, gates, softmax })
+        (out, lse, SavedAttention { qkv, gathered, index, unnormed, gates, softmax })
     }
 
     /// Runs the backend. Returns its output, the log-sum-exp if the op asks for it, and what its backward pass reads.
@@ -134,6 +156,7 @@ impl PackedAttention {
         op: &AttentionOp,
         qkv: &Tensor,
         gathered: Option<&Tensor>,
+        index: Option<&KeyIndex>,
         mode: Mode,
     ) -> (Tensor, Option<Tensor>, SavedSoftmax) {
         match &self.backend {
@@ -152,8 +175,8 @@ impl PackedAttention {
             }
             AttentionBackend::Blocks(blocks) => {
                 let mut saved = vec![];
-                let out = blocks.forward(qkv, gathered, (mode == Mode::Training).then_some(&mut saved));
-                (out, op.lse.map(|_| blocks.lse(qkv, gathered)), SavedSoftmax::Blocks(saved))
+                let out = blocks.forward(qkv, gathered, index, (mode == Mode::Training).then_some(&mut saved));
+                (out, op.lse.map(|_| blocks.lse(qkv, gathered, index)), SavedSoftmax::Blocks(saved))
             }
         }
     }
@@ -189,8 +212,8 @@ impl PackedAttention {
             (AttentionBackend::Efficient(plan), Some(SavedSoftmax::Efficient(saved))) => {
                 plan.backward(qkv, gathered, saved, &d_out, d_lse)
             }
-            (AttentionBackend::Blocks(blocks), Some(SavedSoftmax::Blocks(saved))) => {
-                blocks.backward(qkv, gathered, saved, &d_out, d_lse)
+            (AttentionBackend::Blocks(blocks), Some(SavedSoftmax::Blocks(probabilities))) => {
+                blocks.backward(qkv, gathered, saved.index.as_ref(), probabilities, &d_out, d_lse)
             }
             _ => unreachable!("this backend ran the forward pass"),
         };
@@ -232,8 +255,9 @@ impl Model {
         let config = &self.config;
         let kind = self.flat.kind();
         let device = self.device();
+        let head_dims = config.kv_heads_by_kind().both().map(|heads| heads.dim);
         let has_tree_attention =
-            device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
+            device == Device::Cpu || head_dims.iter().all(|dim| has_flash(config.attention_cap, *dim, kind, device));
 
         // A balance loss depends on which tokens are shared, so the device must not decide that.
         let is_limited_by_device = !has_tree_attention && config.balance().is_none();

@@ -129,6 +129,20 @@ fn check_rejects_cp_for_recurrent_layers() {
 }
 
 #[test]
+fn check_rejects_pp_only_where_layers_share_values() {
+    let problems = |shared_layers: usize, per_layer_input: usize| {
+        let config = serde_json::json!({
+            "model_type": "gemma4_text", "num_kv_shared_layers": shared_layers, "hidden_size_per_layer_input": per_layer_input,
+        });
+        problems(&program("sums", SUMS), "p2", ModelShape::from_config(&config).expect("a shape"))
+    };
+    for problems in [problems(6, 0), problems(0, 256)] {
+        assert!(problems[0].starts_with("Error P204: `pp: 2` cannot divide `policy`"), "{problems:?}");
+    }
+    assert_eq!(problems(0, 0), Vec::<String>::new());
+}
+
+#[test]
 fn check_accepts_lora_in_any_layout() {
     let lora = SUMS.replace("optim:", "lora: {rank: 4, alpha: 8}, optim:");
     let sums = program("sums", &lora);

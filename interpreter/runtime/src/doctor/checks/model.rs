@@ -37,6 +37,10 @@ fn small_model(subject: &Subject, dtype: Dtype) -> Result<Model> {
     config.head = HeadKind::Language;
     config.vocab = VOCABULARY;
     config.intermediate = config.intermediate.min(128);
+    if config.full_attention_heads.is_some() {
+        // One layer for each shape of heads.
+        config.windows[1] = None;
+    }
     if let Some(delta) = &mut config.delta {
         delta.layers = vec![true, false];
     }

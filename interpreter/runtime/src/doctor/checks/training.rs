@@ -10,7 +10,7 @@ use tch::{Kind, Tensor};
 
 use super::BuiltCase;
 use crate::doctor::subject::{Case, Subject, bytes};
-use crate::model::ops::attention::{PackedAttention, qk_norm};
+use crate::model::ops::attention::{AttentionInputs, PackedAttention, qk_norm};
 use crate::model::ops::linear::{GradBuffer, Matrix, Weight};
 use crate::model::ops::rope::RopeTables;
 use crate::model::ops::{Mode, logits_kind, variant};
@@ -122,7 +122,7 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
     let Some(op) = subject.attention() else {
         return Ok(None);
     };
-    let op = AttentionOp { rope: None, qk_norm: None, is_gated: false, lse: None, ..op };
+    let op = AttentionOp { rope: None, qk_norm: None, is_gated: false, lse: None, indexer: None, ..op };
     if subject.gpu().is_some() && op.shape.cap.is_some() {
         return Ok(None);
     }
@@ -149,7 +149,7 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
     full.shape.window = None;
     let windowed = op.shape.window.map(|_| (op, long_prompt));
     let packed = |(op, prompt): (AttentionOp, usize)| {
-        let attention = PackedAttention::new(op.shape, &packing(prompt), None, (subject.kind, subject.device));
+        let attention = PackedAttention::new(&op, &packing(prompt), None, (subject.kind, subject.device));
         (op, attention)
     };
     let variants = [(full, long_prompt), (full, short_prompt)].into_iter().chain(windowed);
@@ -162,7 +162,14 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
     Ok(Some(subject.case(move || {
         let mut results = vec![];
         for (op, attention) in &variants {
-            let (out, _, saved) = attention.forward(op, &[], &rope, qkv.copy(), Mode::Training, |_| None);
+            let (out, _, saved) = attention.forward(
+                op,
+                &[],
+                &rope,
+                AttentionInputs { projected: qkv.copy(), index_values: None },
+                Mode::Training,
+                |_| None,
+            );
             let d_qkv = attention.backward(op, (&[], &[]), &rope, &saved, d_out.copy(), None);
             results.extend([out, d_qkv]);
         }

@@ -34,4 +34,10 @@ pub const FAMILIES: &[&str] = &[
     "gpt-oss",
     "deepseek-v3",
     "glm4-moe-lite",
+    "gemma4",
+    "gemma4-unified",
+    "gemma4-vision",
+    "qwen4",
+    "qwen4-moe",
+    "qwen4-exp",
 ];

@@ -165,7 +165,7 @@ fn generate_rejects_invalid_requests() -> Outcome {
 #[test]
 fn generate_reports_the_position_of_a_nan_logit() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
-    let _ = model.weights.norm.weight.shallow_clone().fill_(f64::NAN);
+    let _ = model.weights.norm.as_ref().expect("a final norm").weight.shallow_clone().fill_(f64::NAN);
     let fault = run(&model, &prompts(&[&[5, 9]]), 2, &plain());
     let message = fault.err().map(|fault| fault.to_string());
     let expected = "the logit of token 0 is not finite at token 0 of response 0 to row 0";

@@ -39,7 +39,7 @@ fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, G
 
 #[test]
 fn kv_cache_limit_holds_and_preemption_changes_no_bit() -> Outcome {
-    for name in ["qwen2", "gemma3", "gpt2", "mixtral", "qwen3-5", "deepseek-v3"] {
+    for name in ["qwen2", "gemma3", "gpt2", "mixtral", "qwen3-5", "deepseek-v3", "gemma4", "qwen4-moe"] {
         let model = load(name, Dtype::F32)?;
         let limit = (model.config.positions - 36).min(90);
         let (expected, unlimited) = sample(&model, limit, CacheSize::UNLIMITED)?;

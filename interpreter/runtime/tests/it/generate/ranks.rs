@@ -14,7 +14,7 @@ use super::*;
 const LAYOUTS: [&str; 5] = ["t2", "t4e2", "p2", "p3", "t2p2"];
 
 /// A checkpoint of every family, and of every way in which a layer can be made.
-const FAMILIES: [&str; 22] = [
+const FAMILIES: [&str; 25] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen2",
@@ -37,6 +37,9 @@ const FAMILIES: [&str; 22] = [
     "gpt-oss",
     "deepseek-v3",
     "glm4-moe-lite",
+    "gemma4",
+    "gemma4-unified",
+    "qwen4-moe",
 ];
 
 /// One libtorch thread per rank: OpenMP threads spin-wait, which takes CPU time from other ranks.
@@ -142,8 +145,13 @@ fn slow_sharded_sampling_matches_the_whole_model_in_every_family() -> Outcome {
 
     for layout in LAYOUTS {
         let parsed: Layout = layout.parse()?;
-        // These models' gated DeltaNet layers have two key heads.
-        let names = FAMILIES.map(|name| Some(name).filter(|_| parsed.tp <= 2 || !name.starts_with("qwen3-5")));
+        let allows_layout = |name: &&str| match *name {
+            // Their gated DeltaNet layers have two key heads.
+            "qwen3-5" | "qwen3-5-moe" | "qwen4-moe" => parsed.tp <= 2,
+            "gemma4" => parsed.pp == 1,
+            _ => true,
+        };
+        let names = FAMILIES.map(|name| Some(name).filter(allows_layout));
         let ranks = on_ranks(parsed, |part| {
             let mut sampled = Vec::new();
             for name in names {

@@ -101,7 +101,7 @@ fn play_within(
 
 #[test]
 fn slow_episodes_are_invariant_to_delays_batch_size_and_preemption() -> Outcome {
-    for name in ["qwen2", "gemma3", "smollm3", "gpt2", "mixtral", "ministral3", "qwen3-5"] {
+    for name in ["qwen2", "gemma3", "smollm3", "gpt2", "mixtral", "ministral3", "qwen3-5", "gemma4", "qwen4-moe"] {
         let model = load(name, Dtype::F32)?;
         let (rows, logp) = play(&model, MAX_ROWS, 1)?;
         assert!(rows.env_tokens.iter().any(|env_tokens| env_tokens.len() == 2), "{name}");

@@ -171,6 +171,9 @@ fn slow_prefill_of_replies_and_shared_prefixes_matches_the_cpu() -> Outcome {
         ("qwen3-5", &[], Dtype::F32, 1e-4),
         ("gpt-oss", &[], Dtype::F32, 1e-4),
         ("deepseek-v3", &[], Dtype::F32, 1e-4),
+        ("gemma4", &[], Dtype::F32, 1e-4),
+        ("gemma4-unified", &[], Dtype::F32, 1e-4),
+        ("qwen4-moe", &[], Dtype::F32, 1e-4),
         // FlashAttention, with and without a window.
         ("qwen3", &[], Dtype::Bf16, 0.03),
         ("gpt-oss", all_experts, Dtype::Bf16, 0.03),
@@ -192,7 +195,7 @@ fn slow_delays_and_preemption_change_an_episode_only_by_rounding() -> Outcome {
     if !has_small_gpus() {
         return Ok(());
     }
-    for (name, small_pool) in [("qwen3", 54), ("qwen3-5", 54), ("deepseek-v3", 54), ("gemma3", 54)] {
+    for (name, small_pool) in [("qwen3", 54), ("qwen3-5", 54), ("deepseek-v3", 54), ("gemma3", 54), ("qwen4-exp", 54)] {
         let model = model(name, Dtype::F32, GPU)?;
         let plain = Scenario::episodes().play(&model)?;
         // The smaller pool admits both episodes, and their replies then exceed it.
@@ -214,7 +217,14 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
     if !has_small_gpus() {
         return Ok(());
     }
-    for (name, layout) in [("qwen3", "t2sp"), ("qwen3-5", "p2"), ("deepseek-v3", "t2"), ("gemma3", "p2")] {
+    for (name, layout) in [
+        ("qwen3", "t2sp"),
+        ("qwen3-5", "p2"),
+        ("deepseek-v3", "t2"),
+        ("gemma3", "p2"),
+        ("qwen4-exp", "t2sp"),
+        ("qwen4-moe", "p2"),
+    ] {
         let differences = on_gpus(layout, LogitsExchange::AllToAll, |part| {
             let played = Scenario::episodes().play(&model_with(name, Dtype::F32, part.clone(), &[])?)?;
             Ok(played.difference(&model(name, Dtype::F32, Device::Cpu)?))

@@ -78,7 +78,7 @@ fn packed_scores_match_plain_sequences_in_every_family() -> Outcome {
 
 #[test]
 fn load_balancing_loss_and_gradient_match_transformers() -> Outcome {
-    for name in ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss"] {
+    for name in ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss", "qwen4-moe"] {
         let mut case = fixture(name)?;
         let routing = case.model.config.routing.as_mut().ok_or("has experts")?;
         routing.balance = 0.5;

@@ -4,6 +4,7 @@ mod checkpoint;
 mod ema;
 mod families;
 mod foreign_adapters;
+mod frozen;
 mod lora;
 mod packing;
 mod parity;

@@ -1,5 +1,9 @@
 //! Token-wise ops that are defined once, on libtorch tensors. Autograd on a recomputed forward pass gives their gradients.
 
+mod heads;
+mod layer_inputs;
+mod streams;
+
 use rlhf_checkpoint::layers::Function;
 use tch::Tensor;
 
@@ -9,11 +13,10 @@ use crate::sizes::SIZES;
 /// The definitions. `inputs` are `[tokens, width]` in the model's dtype, `params` are vectors in f32 at least. Each row of the
 /// result depends on the same row of the inputs alone.
 fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
-    let widened = |x: &Tensor| x.to_kind(wide(x.kind()));
     match function {
         Function::RmsNorm { eps } => {
-            let x = widened(&inputs[0].narrow(1, 0, params[0].size()[0]));
-            &x * (x.square().mean_dim(1, true, x.kind()) + eps).rsqrt() * &params[0]
+            let width = params[0].size()[0];
+            normalized(&inputs[0].narrow(1, 0, width), width, eps).flatten(1, 2) * &params[0]
         }
         Function::AttentionSinks => {
             // The keys keep e^lse / (e^lse + e^sink) of the probability.
@@ -44,7 +47,21 @@ fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
             let heads = inputs[0].unflatten(1, [-1, dim as i64]);
             heads.narrow(2, 0, kept as i64).flatten(1, 2)
         }
+        Function::Scale => &inputs[0] * params[0].squeeze(),
+        Function::Heads(function) => heads::apply(function, inputs, params),
+        Function::Streams(function) => streams::apply(function, inputs, params),
+        Function::LayerInputs(function) => layer_inputs::apply(function, inputs, params),
     }
+}
+
+fn widened(x: &Tensor) -> Tensor {
+    x.to_kind(wide(x.kind()))
+}
+
+/// RMSNorm without a weight of each `width` columns, `[tokens, groups, width]`, in f32 at least.
+fn normalized(x: &Tensor, width: i64, eps: f64) -> Tensor {
+    let groups = widened(x).unflatten(1, [-1, width]);
+    &groups * (groups.square().mean_dim(2, true, groups.kind()) + eps).rsqrt()
 }
 
 /// The function's output, contiguous and in the dtype of its first input.

@@ -3,21 +3,28 @@
 //! The backward pass walks the same ops in reverse. Weight gradients accumulate straight into the flat gradient buffer, and
 //! the outputs of norms and activations are recomputed instead of saved.
 
-use std::cell::{LazyCell, OnceCell};
+mod residual;
 
-use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, MoeOp, Op, Output};
+use std::cell::{LazyCell, OnceCell};
+use std::collections::HashMap;
+
+use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, MoeOp, Op, Output, UnfoldOp};
 use rlhf_comm::Combine;
 use rlhf_kernels::delta::ChunkedDelta;
 use rlhf_plan::token_exchange::Chunking;
 use tch::{Kind, Tensor};
 
-use super::{delta_weights, tensors};
-use crate::ops::attention::{PackedAttention, SavedAttention};
+use super::delta_weights;
+use super::pass_inputs::PassTokens;
+use super::tensor_ops::{TensorOps, accumulate};
+use crate::fault::unwind_if_failed;
+use crate::ops::attention::{AttentionInputs, PackedAttention, SavedAttention};
 use crate::ops::embedding::EmbeddingLookup;
 use crate::ops::linear::{GradBuffer, Linear, Weight};
 use crate::ops::moe::{self, SavedMoe};
 use crate::ops::rope::RopeTables;
-use crate::ops::{Mode, biased, expect_kernel, function, mlp, norm};
+use crate::ops::unfold::{PackedUnfold, Predecessors};
+use crate::ops::{Mode, biased, expect_kernel, mlp, norm};
 use crate::parallel::expert_parallel::ExpertReplicas;
 use crate::parallel::tensor_parallel::TensorParallel;
 use crate::params::gradients::Gradients;
@@ -25,6 +32,7 @@ use crate::passes::token_shard::TokenShard;
 use crate::routing_replay::SampledRouting;
 use crate::sizes::SIZES;
 use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
+use residual::SavedStreams;
 
 /// Offsets from this pipeline stage to its neighbours.
 const NEXT_STAGE: isize = 1;
@@ -47,6 +55,8 @@ pub struct TrainExecutor {
     /// One plan for each distinct shape of attention.
     attention: Vec<PackedAttention>,
     delta: Option<ChunkedDelta>,
+    unfolds: HashMap<UnfoldOp, PackedUnfold>,
+    tensor_ops: TensorOps,
     /// The tokens whose outputs are read. The last block computes no others.
     read: Option<Tensor>,
     /// The tokens that count in the router's statistics: those that are not [`Packed::repeated`]. `None` means all.
@@ -55,15 +65,15 @@ pub struct TrainExecutor {
     sampled_routing: Option<SampledRouting>,
 }
 
-/// A callback by which prefill connects a pass to the KV cache and the recurrent states. Its tensor depends on the op:
+/// A callback by which prefill connects a pass to the KV cache and the recurrent states. Its tensors depend on the op:
 ///
-/// * Attention passes its queries, keys and values after RoPE.
-/// * A gated DeltaNet passes its input projection.
+/// * Attention passes its queries, keys and values after RoPE, and then any index values.
+/// * A gated DeltaNet and an unfolding pass their input.
 /// * MLA's up projection passes the latents, before the attention op that they belong to.
 ///
 /// The hook returns `None` to let the executor compute the op. Otherwise it returns the op's output, with attention's
 /// log-sum-exp if the op asks for it.
-pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(Tensor, Option<Tensor>)>;
+pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &[&Tensor]) -> Option<(Tensor, Option<Tensor>)>;
 
 /// By-products of a forward pass.
 #[derive(Default)]
@@ -83,14 +93,24 @@ pub struct Activations {
 
 #[derive(Debug)]
 enum SavedLayer {
-    Blocks(Vec<SavedBlock>),
+    Blocks(SavedBlocks),
     /// The layer's input, under activation recomputation.
     Input(Tensor),
 }
 
 #[derive(Debug)]
+struct SavedBlocks {
+    /// The input of the prologue, if it has ops.
+    prologue: Option<Tensor>,
+    blocks: Vec<SavedBlock>,
+    /// The input of the epilogue, if it has ops.
+    epilogue: Option<Tensor>,
+}
+
+#[derive(Debug)]
 struct SavedBlock {
-    /// The residual that the block read.
+    streams: Option<SavedStreams>,
+    /// The residual that the block read, or the mix of its streams.
     input: Tensor,
     values: Vec<Option<Tensor>>,
     /// The activations of each attention op, in order.
@@ -111,11 +131,30 @@ enum SavedOutput {
 impl TrainExecutor {
     /// Plans a pass over these packed tokens.
     pub fn new(model: &Model, packed: &Packed) -> TrainExecutor {
+        TrainExecutor::continuing(model, packed, &model.recent_tokens(packed))
+    }
+
+    /// Plans a pass whose sequences may have begun earlier. `recent` is [`PassTokens::recent`] of all packed tokens.
+    pub(super) fn continuing(model: &Model, packed: &Packed, recent: &[Vec<u32>]) -> TrainExecutor {
         let tp = TensorParallel::new(&model.groups, packed.len());
         let device = model.device();
         let context = packed.shard.as_ref().map(|shard| &shard.tokens);
         let options = (model.flat.kind(), device);
-        let plan = |shape| PackedAttention::new(shape, &packed.branches, context, options);
+        let plan = |op| PackedAttention::new(op, &packed.branches, context, options);
+
+        let local = tp.local_range();
+        let recent = &recent[local.start as usize..local.end as usize];
+        let tokens = PassTokens { recent, positions: &packed.positions, images: &packed.images };
+        let mut inputs = unwind_if_failed(model.pass_inputs(&tokens, model.flat.kind()));
+        inputs.values_mut().for_each(|input| *input = input.to_device(device));
+
+        let predecessors = LazyCell::new(|| Predecessors::new(&packed.branches));
+        let mut unfolds = HashMap::new();
+        for op in model.ops() {
+            if let Op::Unfold(op) = op {
+                unfolds.entry(*op).or_insert_with(|| PackedUnfold::new(*op, &predecessors, device));
+            }
+        }
 
         TrainExecutor {
             embedding: EmbeddingLookup::new(model, packed, &tp),
@@ -129,12 +168,14 @@ impl TrainExecutor {
                 chunk_cost: SIZES.exchange_chunk_cost,
             },
             rope: RopeTables::with_images(&model.config, &packed.positions, &packed.images, device),
-            attention: model.attention_shapes().into_iter().map(plan).collect(),
+            attention: model.distinct_attention_ops().into_iter().map(plan).collect(),
             delta: model
                 .delta_ops()
                 .next()
                 .map(|op| ChunkedDelta::new(op.shape, &packed.branches, options))
                 .map(expect_kernel),
+            unfolds,
+            tensor_ops: TensorOps::new(model.flat.kind(), inputs),
             read: None,
             counted: (!packed.repeated.is_empty()).then(|| {
                 let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is_repeated)| !**is_repeated);
@@ -182,13 +223,13 @@ impl TrainExecutor {
 
         for (index, params) in model.layers(0..model.layout.layers.len()) {
             let input = x.shallow_clone();
-            let (output, mut blocks) = self.layer(model, index, &params, input, mode, &mut observers);
-            for attention in blocks.iter_mut().flat_map(|block| &mut block.attention) {
+            let (output, mut saved) = self.layer(model, index, &params, input, mode, &mut observers);
+            for attention in saved.blocks.iter_mut().flat_map(|block| &mut block.attention) {
                 attention.gathered = None;
             }
             layers.push(match mode {
                 Mode::Inference => SavedLayer::Input(x),
-                Mode::Training => SavedLayer::Blocks(blocks),
+                Mode::Training => SavedLayer::Blocks(saved),
             });
             x = output;
         }
@@ -283,19 +324,26 @@ impl TrainExecutor {
         input: Tensor,
         mode: Mode,
         observers: &mut Observers,
-    ) -> (Tensor, Vec<SavedBlock>) {
+    ) -> (Tensor, SavedBlocks) {
         let layer = &model.layout.descriptions[index];
+        let (input, prologue) = self.map_residual(&layer.prologue, params, input, observers);
+
         let mut x = input.shallow_clone();
         let mut blocks = vec![];
         for (position, block) in layer.blocks.iter().enumerate() {
             let rows = self.rows(model, index, position);
             let residual = select_rows(&x, rows);
             let block_input = if layer.is_parallel { select_rows(&input, rows) } else { residual.shallow_clone() };
-            let (output, saved) = self.block(block, params, block_input, &residual, mode, observers);
+            let (output, saved) = match &block.streams {
+                Some(streams) => self.block_on_streams((block, streams), params, residual, mode, observers),
+                None => self.block(block, params, block_input, Some(&residual), mode, observers),
+            };
             x = replace_rows(&x, rows, output);
             blocks.push(saved);
         }
-        (self.embedding.after_layer(index, x), blocks)
+
+        let (x, epilogue) = self.map_residual(&layer.epilogue, params, x, observers);
+        (self.embedding.after_layer(index, x), SavedBlocks { prologue, blocks, epilogue })
     }
 
     /// The gradient of a layer's input, given that of its output, which it may overwrite.
@@ -304,16 +352,25 @@ impl TrainExecutor {
         model: &Model,
         index: usize,
         (params, grads): (&[Weight], &[GradBuffer]),
-        saved: &[SavedBlock],
-        mut d_x: Tensor,
+        saved: &SavedBlocks,
+        d_x: Tensor,
         d_balance: Option<&Tensor>,
     ) -> Tensor {
         let layer = &model.layout.descriptions[index];
+        let mut d_x = self.map_residual_backward(&layer.epilogue, (params, grads), saved.epilogue.as_ref(), d_x);
+
         let mut pending = vec![];
         for (position, block) in layer.blocks.iter().enumerate().rev() {
             let rows = self.rows(model, index, position);
-            let saved = &saved[position];
+            let saved = &saved.blocks[position];
             let d_out = select_rows(&d_x, rows);
+            if let Some(streams) = &block.streams {
+                let d_input =
+                    self.block_on_streams_backward((block, streams), (params, grads), saved, d_out, d_balance);
+                d_x = replace_rows(&d_x, rows, d_input);
+                continue;
+            }
+
             let d_normed = self.block_backward(block, (params, grads), saved, &d_out, d_balance);
             pending.push((block, saved, rows, d_normed));
 
@@ -330,16 +387,16 @@ impl TrainExecutor {
                 d_x = replace_rows(&d_x, rows, d_input);
             }
         }
-        d_x
+        self.map_residual_backward(&layer.prologue, (params, grads), saved.prologue.as_ref(), d_x)
     }
 
-    /// `residual` plus a block's output for `input`.
+    /// A block's output for `input`, plus the `residual` if there is one.
     fn block(
         &self,
         block: &Block,
         params: &[Weight],
         input: Tensor,
-        residual: &Tensor,
+        residual: Option<&Tensor>,
         mode: Mode,
         observers: &mut Observers,
     ) -> (Tensor, SavedBlock) {
@@ -356,16 +413,16 @@ impl TrainExecutor {
                 }
             }
 
-            let mut state_hook = |state: &Tensor| observers.state.as_mut()?(&node.op, params, state);
+            let mut state_hook = |state: &[&Tensor]| observers.state.as_mut()?(&node.op, params, state);
             values[node.output] = Some(match &node.op {
                 Op::Linear(op) => {
                     if block.latent_attention().is_some_and(|(_, mla)| mla.latent == node.inputs[0]) {
-                        let _ = state_hook(&inputs[0]);
+                        let _ = state_hook(&[&inputs[0]]);
                     }
                     Linear::new(op, params).forward(&inputs[0])
                 }
-                Op::Function(function, ids) => function::forward(*function, &inputs, &tensors(ids, params)),
-                Op::GatedDelta(op) => match state_hook(&inputs[0]) {
+                Op::Unfold(op) => self.unfold(*op, &inputs[0], observers),
+                Op::GatedDelta(op) => match state_hook(&[&inputs[0]]) {
                     Some((out, _)) => out,
                     None => {
                         let weights = delta_weights(op, |id| params[id].matrix.dense());
@@ -373,9 +430,11 @@ impl TrainExecutor {
                     }
                 },
                 Op::Attention(op) => {
-                    let plan = self.plan(op);
-                    let x = inputs.remove(0);
-                    let (out, lse, saved) = plan.forward(op, params, &self.rope, x, mode, state_hook);
+                    let projected = inputs.remove(0);
+                    let index_values = inputs.first().map(Tensor::shallow_clone);
+                    let cache_hook = |qkv: &Tensor| state_hook(&Vec::from_iter([qkv].into_iter().chain(&inputs)));
+                    let x = AttentionInputs { projected, index_values };
+                    let (out, lse, saved) = self.plan(op).forward(op, params, &self.rope, x, mode, cache_hook);
                     if let Some(id) = op.lse {
                         values[id] = lse;
                     }
@@ -384,6 +443,7 @@ impl TrainExecutor {
                     }
                     out
                 }
+                op => self.tensor_ops.forward(op, params, &inputs, block.widths[node.output]),
             });
         }
 
@@ -394,7 +454,11 @@ impl TrainExecutor {
 
         let row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
-            if self.tp.is_alone() && block.post_norm.is_none() && residual.kind() == self.kind {
+            if let Some(residual) = residual
+                && self.tp.is_alone()
+                && block.post_norm.is_none()
+                && residual.kind() == self.kind
+            {
                 return (linear.forward_onto(residual, x), None);
             }
             let out = biased(self.tp.reduce(linear.product(x)), linear.bias());
@@ -426,7 +490,7 @@ impl TrainExecutor {
             }
         };
 
-        let saved = SavedBlock { input, values, attention, output, unnormed };
+        let saved = SavedBlock { streams: None, input, values, attention, output, unnormed };
         (sum, saved)
     }
 
@@ -481,17 +545,10 @@ impl TrainExecutor {
 
         let mut attention = saved.attention.iter().rev();
         for node in block.ops.iter().rev() {
-            let d_y = d_values[node.output].take().expect("every value has a reader");
+            let Some(d_y) = self.tensor_ops.take_gradient(node, &mut d_values) else { continue };
             let d_inputs = match &node.op {
                 Op::Linear(op) => vec![linear_backward(op, node.inputs[0], d_y)],
-                Op::Function(function, ids) => {
-                    let inputs: Vec<Tensor> = node.inputs.iter().map(|id| input(*id)).collect();
-                    let mut d_inputs = function::backward(*function, &inputs, &tensors(ids, params), &d_y);
-                    for (id, d_param) in ids.iter().zip(d_inputs.split_off(inputs.len())) {
-                        let _ = grads[*id].dense().g_add_(&d_param);
-                    }
-                    d_inputs
-                }
+                Op::Unfold(op) => vec![self.unfolds[op].backward(&d_y)],
                 Op::GatedDelta(op) => {
                     let weights = delta_weights(op, |id| params[id].matrix.dense());
                     let mut d_weights = delta_weights(op, |id| grads[id].dense());
@@ -504,12 +561,13 @@ impl TrainExecutor {
                     let plan = self.plan(op);
                     vec![plan.backward(op, (params, grads), &self.rope, saved, d_y, d_lse)]
                 }
+                op => {
+                    let inputs = Vec::from_iter(node.inputs.iter().map(|id| input(*id)));
+                    self.tensor_ops.backward(op, (params, grads), &inputs, d_y)
+                }
             };
             for (id, d_input) in node.inputs.iter().zip(d_inputs) {
-                d_values[*id] = Some(match d_values[*id].take() {
-                    Some(sum) => sum + d_input,
-                    None => d_input,
-                });
+                accumulate(&mut d_values[*id], d_input);
             }
         }
 
@@ -567,7 +625,7 @@ impl TrainExecutor {
     /// Receives the residual, or its gradient, from the pipeline stage at this offset.
     fn receive(&self, model: &Model, offset: isize, kind: Kind) -> Tensor {
         let stages = &model.groups.stages;
-        let shape = [self.tp.local_tokens(), model.config.hidden as i64];
+        let shape = [self.tp.local_tokens(), model.config.residual_width() as i64];
         let x = Tensor::empty(shape, (kind, model.device()));
         if x.numel() > 0 {
             unwind_if_lost(stages.receive(&x, stages.group_rank().wrapping_add_signed(offset)));
@@ -585,8 +643,17 @@ fn send(model: &Model, x: &Tensor, offset: isize) {
 }
 
 /// `residual + post_norm(out)`, and the post-norm's input where there is one.
-fn add_to_residual(block: &Block, params: &[Weight], out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
-    let add = |mut out: Tensor| if out.kind() == residual.kind() { out.g_add_(residual) } else { residual + out };
+fn add_to_residual(
+    block: &Block,
+    params: &[Weight],
+    out: Tensor,
+    residual: Option<&Tensor>,
+) -> (Tensor, Option<Tensor>) {
+    let add = |mut out: Tensor| match residual {
+        Some(residual) if out.kind() == residual.kind() => out.g_add_(residual),
+        Some(residual) => residual + out,
+        None => out,
+    };
     match &block.post_norm {
         None => (add(out), None),
         Some(op) => (add(norm::forward(op, params, &out)), Some(out)),
