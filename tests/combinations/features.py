@@ -14,7 +14,7 @@ class Family(NamedTuple):
     """The limits that a fixture of the runtime's tests sets on a plan."""
 
     max_tp: int
-    layers: int
+    max_pp: int
     experts: int = 0
     is_recurrent: bool = False
 
@@ -27,35 +27,40 @@ class Feature(NamedTuple):
 
 
 TEXT_FAMILIES = {
-    "llama-tied-gqa": Family(max_tp=4, layers=2),
-    "qwen3": Family(max_tp=4, layers=2),
-    "gemma2": Family(max_tp=4, layers=3),
-    "gemma3": Family(max_tp=4, layers=2),
-    "gemma3-vision": Family(max_tp=2, layers=2),
-    "gpt-neox": Family(max_tp=4, layers=2),
-    "gpt2": Family(max_tp=4, layers=2),
-    "phi3": Family(max_tp=2, layers=2),
-    "olmo3": Family(max_tp=1, layers=4),
-    "granite4": Family(max_tp=4, layers=2),
-    "mixtral": Family(max_tp=4, layers=2, experts=4),
-    "glm4-moe": Family(max_tp=4, layers=2, experts=8),
-    "qwen3-moe": Family(max_tp=2, layers=2, experts=5),
-    "qwen3-5": Family(max_tp=2, layers=4, is_recurrent=True),
-    "qwen3-5-moe": Family(max_tp=2, layers=2, experts=4, is_recurrent=True),
-    "gpt-oss": Family(max_tp=4, layers=2, experts=4),
-    "deepseek-v3": Family(max_tp=4, layers=2, experts=8),
-    "glm4-moe-lite": Family(max_tp=4, layers=2, experts=8),
+    "llama-tied-gqa": Family(max_tp=4, max_pp=2),
+    "qwen3": Family(max_tp=4, max_pp=2),
+    "gemma2": Family(max_tp=4, max_pp=3),
+    "gemma3": Family(max_tp=4, max_pp=2),
+    "gemma3-vision": Family(max_tp=2, max_pp=2),
+    "gpt-neox": Family(max_tp=4, max_pp=2),
+    "gpt2": Family(max_tp=4, max_pp=2),
+    "phi3": Family(max_tp=2, max_pp=2),
+    "olmo3": Family(max_tp=1, max_pp=4),
+    "granite4": Family(max_tp=4, max_pp=2),
+    "mixtral": Family(max_tp=4, max_pp=2, experts=4),
+    "glm4-moe": Family(max_tp=4, max_pp=2, experts=8),
+    "qwen3-moe": Family(max_tp=2, max_pp=2, experts=5),
+    "qwen3-5": Family(max_tp=2, max_pp=4, is_recurrent=True),
+    "qwen3-5-moe": Family(max_tp=2, max_pp=2, experts=4, is_recurrent=True),
+    "gpt-oss": Family(max_tp=4, max_pp=2, experts=4),
+    "deepseek-v3": Family(max_tp=4, max_pp=2, experts=8),
+    "glm4-moe-lite": Family(max_tp=4, max_pp=2, experts=8),
+    "gemma4": Family(max_tp=4, max_pp=1),
+    "gemma4-unified": Family(max_tp=4, max_pp=4),
+    "qwen4": Family(max_tp=2, max_pp=4, is_recurrent=True),
+    "qwen4-moe": Family(max_tp=2, max_pp=4, experts=4, is_recurrent=True),
 }
 VISION_FAMILIES = {
-    "vision/qwen2_5_vl": Family(max_tp=2, layers=3),
-    "vision/qwen3_vl": Family(max_tp=4, layers=3),
-    "vision/qwen3_vl_moe": Family(max_tp=2, layers=3, experts=4),
-    "vision/qwen3_5": Family(max_tp=2, layers=4, is_recurrent=True),
-    "vision/idefics3": Family(max_tp=4, layers=3),
+    "vision/qwen2_5_vl": Family(max_tp=2, max_pp=3),
+    "vision/qwen3_vl": Family(max_tp=4, max_pp=3),
+    "vision/qwen3_vl_moe": Family(max_tp=2, max_pp=3, experts=4),
+    "vision/qwen3_5": Family(max_tp=2, max_pp=4, is_recurrent=True),
+    "vision/qwen4_moe": Family(max_tp=2, max_pp=4, experts=4, is_recurrent=True),
+    "vision/idefics3": Family(max_tp=4, max_pp=3),
 }
 FAMILIES = TEXT_FAMILIES | VISION_FAMILIES
 DEFAULT_FAMILY = "llama-tied-gqa"
-BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss"]
+BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss", "qwen4-moe"]
 DELTA_FAMILIES = [name for name, family in TEXT_FAMILIES.items() if family.is_recurrent]
 # GPT-2 learns its positions, and the fixture has 128.
 LONG_CONTEXT_FAMILIES = [name for name in TEXT_FAMILIES if name != "gpt2"]

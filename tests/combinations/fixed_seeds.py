@@ -15,32 +15,7 @@ from features import (
 )
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [
-    11,
-    111,
-    279,
-    282,
-    542,
-    684,
-    1078,
-    1257,
-    1572,
-    1659,
-    2019,
-    2124,
-    2135,
-    2368,
-    2440,
-    3151,
-    3162,
-    3349,
-    3534,
-    4052,
-    4130,
-    4785,
-    5068,
-    5087,
-]
+FIXED_SEEDS = [199, 505, 578, 1230, 1825, 2083, 2330, 2779, 2942, 3096, 3542, 3647, 3988, 4186, 4533, 4570, 4701, 5312]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {
@@ -49,6 +24,7 @@ REQUIRED_VALUES: dict[str, list[object]] = {
         *DELTA_FAMILIES,
         "llama-tied-gqa",
         "gemma2",
+        "gemma4",
         "gpt2",
         "glm4-moe",
         "granite4",

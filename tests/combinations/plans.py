@@ -159,7 +159,7 @@ def factorizations(ranks: int, limits: Family) -> list[dict[str, int]]:
     return [
         {"dp": ranks // (tp * pp), "tp": tp, "pp": pp}
         for tp in (1, 2, 4)
-        for pp in range(1, limits.layers + 1)
+        for pp in range(1, limits.max_pp + 1)
         if tp <= limits.max_tp and ranks % (tp * pp) == 0
     ]
 
@@ -169,7 +169,7 @@ def common_limits(families: list[Family]) -> Family:
     experts = {family.experts for family in families}
     return Family(
         max_tp=min(family.max_tp for family in families),
-        layers=min(family.layers for family in families),
+        max_pp=min(family.max_pp for family in families),
         experts=experts.pop() if len(experts) == 1 else 0,
         is_recurrent=any(family.is_recurrent for family in families),
     )
