@@ -143,8 +143,11 @@ def tensor_shapes(model: Path) -> dict[str, list[int]]:
             network = getattr(transformers, config.architectures[0])(config)
         else:
             network = transformers.AutoModelForCausalLM.from_config(config)
+    # Integers are the buffers of an n-gram hash, for which zeros would be invalid. Without them, the configuration decides.
     untied = {
-        name: tensor for name, tensor in network.state_dict().items() if name not in network.all_tied_weights_keys
+        name: tensor
+        for name, tensor in network.state_dict().items()
+        if name not in network.all_tied_weights_keys and tensor.is_floating_point()
     }
     return {name: list(tensor.shape) for name, tensor in revert_weight_conversion(network, untied).items()}
 
