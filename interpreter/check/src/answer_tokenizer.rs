@@ -63,6 +63,6 @@ pub(super) fn settled<'g>(
 
 /// The sizes of a checkpoint's tokenizer files, as a cheap fingerprint of its tokenizer.
 fn tokenizer_file_sizes(dir: &Path) -> Vec<Option<u64>> {
-    let size = |file| Some(dir.join(file).metadata().ok()?.len());
+    let size = |file| Some(files::locate(dir, file).metadata().ok()?.len());
     files::untouched().map(size).collect()
 }

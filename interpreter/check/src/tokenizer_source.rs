@@ -81,7 +81,9 @@ impl TokenizerSource {
 
     /// The stamps of the checkpoint's files, for cache keys.
     pub fn stamps(&self) -> Vec<Stamp> {
-        rlhf_checkpoint::files::without_weights().map(|file| stamp(&self.folder.join(file))).collect()
+        rlhf_checkpoint::files::without_weights()
+            .map(|file| stamp(&rlhf_checkpoint::files::locate(&self.folder, file)))
+            .collect()
     }
 }
 

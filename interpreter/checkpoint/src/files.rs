@@ -1,6 +1,6 @@
 //! File names in a checkpoint directory, grouped by purpose.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The model configuration.
 pub const CONFIG: &str = "config.json";
@@ -29,9 +29,27 @@ pub const BASE_SUFFIX: &str = "-base";
 /// The [`crate::adapter::Training`] of an adapter. PEFT warns of unknown keys in [`ADAPTER_CONFIG`], so it is a file of its own.
 pub const ADAPTER_TRAINING: &str = "adapter_training.json";
 
+/// The tokenizer in its fast form.
+pub const TOKENIZER: &str = "tokenizer.json";
+
+/// The folder with standard tokenizer files in a checkpoint whose own tokenizer is Python code, such as Qwen4's.
+pub const COMPAT_FOLDER: &str = "tokenizer-compat";
+
+/// The files that are read from [`COMPAT_FOLDER`].
+pub const COMPAT: [&str; 8] = [
+    TOKENIZER,
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.json",
+    "merges.txt",
+    "chat_template.jinja",
+    "chat_template.json",
+];
+
 /// The tokenizer, the chat template and the stop tokens.
 pub const TEXT: [&str; 6] = [
-    "tokenizer.json",
+    TOKENIZER,
     "tokenizer_config.json",
     "special_tokens_map.json",
     "chat_template.jinja",
@@ -67,6 +85,14 @@ pub fn is_snapshot(dir: &Path) -> bool {
     dir.parent().is_some_and(|parent| parent.ends_with("snapshots"))
 }
 
+/// The path of a checkpoint's file, which need not exist. If only [`COMPAT_FOLDER`] has a [`TOKENIZER`], the tokenizer files there
+/// take precedence over those at the top level.
+pub fn locate(dir: &Path, name: &str) -> PathBuf {
+    let compat = dir.join(COMPAT_FOLDER);
+    let uses_compat = COMPAT.contains(&name) && !dir.join(TOKENIZER).is_file() && compat.join(TOKENIZER).is_file();
+    if uses_compat && compat.join(name).is_file() { compat.join(name) } else { dir.join(name) }
+}
+
 /// Whether a folder has the settings of an image processor.
 pub fn has_image_processor(dir: &Path) -> bool {
     PROCESSOR.iter().any(|name| dir.join(name).is_file())
@@ -74,7 +100,7 @@ pub fn has_image_processor(dir: &Path) -> bool {
 
 /// The folder of a model's tokenizer and chat template: the adapter's, if it has a tokenizer.
 pub fn text_folder<'a>(checkpoint: &'a Path, adapter: Option<&'a Path>) -> &'a Path {
-    adapter.filter(|dir| dir.join(TEXT[0]).is_file()).unwrap_or(checkpoint)
+    adapter.filter(|dir| locate(dir, TOKENIZER).is_file()).unwrap_or(checkpoint)
 }
 
 /// The folder of a model's generation settings: that of its tokenizer, if it has any.

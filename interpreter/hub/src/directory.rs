@@ -47,7 +47,7 @@ pub fn missing(dir: &Path, parts: Parts) -> Vec<String> {
         missing.extend(shards.into_iter().filter(|shard| !dir.join(shard).is_file()));
     }
 
-    if parts != Parts::Config && !dir.join("tokenizer.json").is_file() {
+    if parts != Parts::Config && !files::locate(dir, files::TOKENIZER).is_file() {
         missing.push("tokenizer.json".to_string());
     }
     missing

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use rlhf_checkpoint::files::{ADAPTER_CONFIG, CONFIG, INDEX, WEIGHTS, untouched};
+use rlhf_checkpoint::files::{ADAPTER_CONFIG, COMPAT, COMPAT_FOLDER, CONFIG, INDEX, TOKENIZER, WEIGHTS, untouched};
 
 use super::cache::Snapshot;
 use super::cached_snapshot;
@@ -65,7 +65,9 @@ fn first_missing(files: &[String], parts: Parts) -> Option<&'static str> {
         return Some(CONFIG);
     }
     match parts {
-        Parts::All | Parts::Shape if !has("tokenizer.json") => Some("tokenizer.json"),
+        Parts::All | Parts::Shape if !has(TOKENIZER) && !has(&format!("{COMPAT_FOLDER}/{TOKENIZER}")) => {
+            Some(TOKENIZER)
+        }
         Parts::All if !has(WEIGHTS) && !has(INDEX) => Some(WEIGHTS),
         _ => None,
     }
@@ -80,8 +82,13 @@ fn has_text_files(snapshot: &Snapshot) -> bool {
 /// Selects a repository's configuration and tokenizer files. Saved checkpoints carry them too, for other tools.
 fn text_files(files: &[String]) -> Vec<&str> {
     let is_known = |file: &str| file == CONFIG || untouched().any(|known| known == file);
+    let is_compat = |file: &str| {
+        file.split_once('/').is_some_and(|(folder, name)| folder == COMPAT_FOLDER && COMPAT.contains(&name))
+    };
+    let needs_compat = !files.iter().any(|file| file == TOKENIZER);
+
     let files = files.iter().map(String::as_str);
-    files.filter(|file| is_known(file) || file.starts_with(TEMPLATES)).collect()
+    files.filter(|file| is_known(file) || needs_compat && is_compat(file) || file.starts_with(TEMPLATES)).collect()
 }
 
 /// Downloads a checkpoint's missing files, and returns its directory.

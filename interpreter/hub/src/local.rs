@@ -42,7 +42,7 @@ fn folder_with_file(checkpoint: &str, folder: &Path, file: &str) -> Option<PathB
         let name = RepoId::parse(checkpoint, RepoKind::Model)?;
         Some(cached_snapshot(&Settings::of_environment(), &name)?.folder)
     })?;
-    if directory.join(file).is_file() {
+    if rlhf_checkpoint::files::locate(&directory, file).is_file() {
         return Some(directory);
     }
 

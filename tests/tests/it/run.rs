@@ -140,6 +140,24 @@ fn run_writes_metrics_samples_curves_a_manifest_and_a_checkpoint() {
 }
 
 #[test]
+fn compat_tokenizer_is_saved_at_the_top_level() {
+    let scene = grpo();
+    scene.train(&["grpo.rlhf", "--out", "plain"]);
+
+    for name in ["tokenizer.json", "tokenizer_config.json"] {
+        scene.write(&format!("model/tokenizer-compat/{name}"), &scene.read(&format!("model/{name}")));
+    }
+    std::fs::remove_file(scene.path("model/tokenizer.json")).unwrap();
+    scene.write("model/tokenizer_config.json", r#"{"auto_map": {"AutoTokenizer": ["custom.Tokenizer", null]}}"#);
+    scene.train(&["grpo.rlhf", "--out", "compat"]);
+
+    for name in ["tokenizer.json", "tokenizer_config.json", "model.safetensors"] {
+        let [plain, compat] = ["plain", "compat"].map(|run| scene.bytes(&format!("{run}/policy/{name}")));
+        assert!(plain == compat, "{name}");
+    }
+}
+
+#[test]
 fn saved_policy_can_start_another_run() {
     let scene = grpo();
     scene.train(&["grpo.rlhf", "--out", "first"]);

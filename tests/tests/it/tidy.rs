@@ -22,7 +22,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-comm", &[]),
     ("rlhf-base", &["rlhf-graph"]),
     ("rlhf-image", &["rlhf-graph", "rlhf-checkpoint", "rlhf-base"]),
-    ("rlhf-text", &["rlhf-graph", "rlhf-base", "rlhf-image"]),
+    ("rlhf-text", &["rlhf-graph", "rlhf-checkpoint", "rlhf-base", "rlhf-image"]),
     ("rlhf-data", &["rlhf-graph", "rlhf-base", "rlhf-image", "rlhf-text"]),
     ("rlhf-workers", &["rlhf-graph", "rlhf-stdlib", "rlhf-base", "rlhf-image", "rlhf-text"]),
     ("rlhf-plan", &["rlhf-graph", "rlhf-checkpoint"]),

@@ -51,7 +51,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
 
     for checkpoint in facts.models.iter().filter_map(|m| m.kind.checkpoint()) {
         if let Some(directory) = find(&program.folder, checkpoint) {
-            paths.extend(files::without_weights().map(|name| directory.join(name)));
+            paths.extend(files::without_weights().map(|name| files::locate(&directory, name)));
         }
     }
     paths

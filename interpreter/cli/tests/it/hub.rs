@@ -135,6 +135,25 @@ fn setup_downloads_the_model_and_the_dataset_of_an_offline_run() {
 }
 
 #[test]
+fn compat_tokenizer_is_downloaded_for_an_offline_run() {
+    let scene = with_data("org/sums");
+    let hub = Hub::new(&[
+        ("datasets/org/sums/train.jsonl", ROWS),
+        ("org/small/config.json", &scene.read("model/config.json")),
+        ("org/small/model.safetensors", "the weights"),
+        ("org/small/tokenizer-compat/README.md", "unused"),
+        ("org/small/tokenizer-compat/tokenizer.json", &scene.read("model/tokenizer.json")),
+        ("org/small/tokenizer-compat/tokenizer_config.json", "{}"),
+    ]);
+    let run = ran(&mut online(&scene, &hub, &["run", "sums.rlhf", "base=org/small", "--out", "first"]));
+    assert_eq!(run.code, 0, "{}", printed(&run));
+
+    let names = downloaded(&hub.take_requests()).join(" ");
+    assert!(names.contains("tokenizer_config.json") && !names.contains("README.md"), "{names}");
+    scene.train(&["sums.rlhf", "base=org/small", "--out", "second"]);
+}
+
+#[test]
 fn image_folder_is_downloaded_with_the_images_of_its_split() {
     let hub = Hub::new(&[
         ("datasets/org/sums/train/metadata.jsonl", ROWS),

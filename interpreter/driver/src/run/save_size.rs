@@ -166,7 +166,7 @@ fn tensor_count(config: &Config) -> f64 {
 
 /// Bytes of the tokenizer and the other files that a save copies.
 fn text_bytes(dir: &Path) -> f64 {
-    let lengths = files::untouched().flat_map(|name| dir.join(name).metadata()).map(|file| file.len() as f64);
+    let lengths = files::untouched().flat_map(|name| files::locate(dir, name).metadata()).map(|file| file.len() as f64);
     lengths.map(|length| (length / BLOCK).ceil() * BLOCK).sum()
 }
 

@@ -87,7 +87,7 @@ pub fn with_files<'i>(
         add(
             InputKind::Config,
             name,
-            config_files.flat_map(|file| dirs.iter().map(move |dir| dir.join(file))).collect(),
+            config_files.flat_map(|file| dirs.iter().map(move |dir| files::locate(dir, file))).collect(),
         );
         if model.init == Init::Checkpoint {
             add(InputKind::Weights, name, dirs.iter().flat_map(|dir| weight_files(dir)).collect());

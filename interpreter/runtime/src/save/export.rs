@@ -154,7 +154,7 @@ impl SourceCheckpoint {
     /// Copies the tokenizer's files, with the model's chat templates.
     fn copy_tokenizer(&self, dir: &Path) -> Result<()> {
         for name in files::untouched().filter(|name| self.template.is_none() || !name.starts_with("chat_template")) {
-            copy(&self.text.join(name), &dir.join(name))?;
+            copy(&files::locate(&self.text, name), &dir.join(name))?;
         }
         if !files::has_image_processor(&self.text) {
             files::PROCESSOR.iter().try_for_each(|name| copy(&self.dir.join(name), &dir.join(name)))?;
@@ -209,7 +209,7 @@ impl SourceCheckpoint {
         }
 
         for name in ["tokenizer_config.json", "special_tokens_map.json"] {
-            let original = json_object(&self.text.join(name))?;
+            let original = json_object(&files::locate(&self.text, name))?;
             let mut entries = original.clone();
             if let Some(padding) = &padding {
                 entries.insert("pad_token".into(), padding.text.clone().into());

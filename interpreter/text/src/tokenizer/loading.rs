@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use rlhf_base::{Result, failure};
+use rlhf_checkpoint::files::locate;
 use serde_json::{Map, Value as Json, json};
 use tokenizers::pre_tokenizers::PreTokenizerWrapper;
 use tokenizers::pre_tokenizers::metaspace::{Metaspace, PrependScheme};
@@ -27,7 +28,7 @@ const STANDARD_TOKENS: [&str; 7] =
     ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
 
 pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
-    let config = object(&dir.join("tokenizer_config.json"))?;
+    let config = object(&locate(dir, "tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
     let class = Class::of(&config, &model, is_saved_by_v4(&model));
     let (mut tokenizer, special) = class.read(dir, &config)?;
@@ -41,7 +42,7 @@ pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
 /// The new file holds the tokenizer as it is loaded here, and is meant for the class `PreTrainedTokenizerFast`, which
 /// both versions read alike. That class has no default special tokens, so they are returned too.
 pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
-    let config = object(&dir.join("tokenizer_config.json"))?;
+    let config = object(&locate(dir, "tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
     let classes = [true, false].map(|is_v4| Class::of(&config, &model, is_v4));
     if classes.iter().all(|class| class.uses_file_unchanged()) {
@@ -70,7 +71,7 @@ fn is_saved_by_v4(model: &Map<String, Json>) -> bool {
 }
 
 fn read_tokenizer_json(dir: &Path) -> Result<Tokenizer> {
-    let path = dir.join("tokenizer.json");
+    let path = locate(dir, "tokenizer.json");
     if !path.is_file() {
         let message = format!("`{}` has no tokenizer.json", dir.display());
         return Err(Box::new(failure(message).help(
@@ -260,7 +261,7 @@ fn special_tokens(
     let tokens_map = if config.contains_key("added_tokens_decoder") {
         Map::new()
     } else {
-        object(&dir.join("special_tokens_map.json"))?
+        object(&locate(dir, "special_tokens_map.json"))?
     };
 
     for source in [config, &tokens_map] {
@@ -292,7 +293,7 @@ fn add_tokens(
             by_id.into_iter().filter_map(|(_, token)| read_token(token)).collect()
         }
         None => {
-            let mut by_text: Vec<_> = object(&dir.join("added_tokens.json"))?.into_iter().collect();
+            let mut by_text: Vec<_> = object(&locate(dir, "added_tokens.json"))?.into_iter().collect();
             by_text.sort_by_key(|(_, id)| id.as_u64());
             let known = tokenizer.get_added_vocabulary().get_vocab();
             let new = by_text.into_iter().filter(|(text, _)| !known.contains_key(text));

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use minijinja::value::Value;
 use minijinja::{Environment, Error, ErrorKind};
 use rlhf_base::{Result, failure};
+use rlhf_checkpoint::files::locate;
 use rlhf_image::ImageLayout;
 use serde_json::{Map, Value as Json, json};
 
@@ -74,13 +75,13 @@ pub(super) struct Source {
 /// Finds the templates as `AutoTokenizer` does: in `chat_template.jinja` and `additional_chat_templates/`, else in the tokenizer's
 /// configuration. In a list of named templates, `default` is the one for conversations.
 pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<Source>> {
-    let read_file = |name: &str| super::read_text(&dir.join(name));
+    let read_file = |name: &str| super::read_text(&locate(dir, name));
     if let Some(text) = read_file("chat_template.jinja")? {
         let with_tools = read_file("additional_chat_templates/tool_use.jinja")?;
         return Ok(Some(Source { text, with_tools, with_images: None }));
     }
 
-    let processor_config = super::object(&dir.join("chat_template.json"))?;
+    let processor_config = super::object(&locate(dir, "chat_template.json"))?;
     // Only the processors of multimodal models read the second file.
     let entry = [config, &processor_config].into_iter().find_map(|c| c.get("chat_template"));
     let of_processor = processor_config.get("chat_template").filter(|template| Some(*template) != entry);

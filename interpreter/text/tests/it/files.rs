@@ -163,3 +163,23 @@ fn tokenizer_of_an_adapter_has_the_end_tokens_of_its_base() {
     let options = rlhf_text::TemplateOptions { base: Some(base.path().into()), ..Default::default() };
     assert!(Tokenizer::load_with(&adapter, options).unwrap().eos().contains(&77));
 }
+
+#[test]
+fn compat_tokenizer_is_read_only_if_the_top_level_has_none() {
+    let dir = folder(&[
+        ("chat_template.jinja", "top level"),
+        ("generation_config.json", r#"{"eos_token_id": 7}"#),
+        ("tokenizer-compat/chat_template.jinja", "compat"),
+    ]);
+    let path = |name: &str| dir.path().join(name);
+    let load = || Tokenizer::load(dir.path()).unwrap();
+    fs::copy(path("tokenizer.json"), path("tokenizer-compat/tokenizer.json")).unwrap();
+    assert_eq!(load().template(), Some("top level"));
+
+    fs::remove_file(path("tokenizer.json")).unwrap();
+    assert_eq!(load().template(), Some("compat"));
+    assert_eq!(load().eos(), [7]);
+
+    fs::remove_file(path("tokenizer-compat/chat_template.jinja")).unwrap();
+    assert_eq!(load().template(), Some("top level"));
+}
