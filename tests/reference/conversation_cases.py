@@ -88,8 +88,9 @@ def sampled_turn(tokenizer, ends, messages, variables):
     turn = closed.removeprefix(opened)
     if not closed.startswith(opened):
         turn = EMPTY_THOUGHT.sub("", plain[len(commonprefix([re.split(r"</?think>|<\|channel>", opened)[0], plain])) :])
-    if opened.rstrip().endswith("<think>") and "</think>" not in turn:
-        turn = message.get("reasoning_content", "") + "</think>" + turn
+    for opening, closing in [("<think>", "</think>"), ("<|channel>thought", "<channel|>")]:
+        if opened.rstrip().endswith(opening) and closing not in turn:
+            turn = message.get("reasoning_content", "") + closing + turn
     # GLM's templates write nothing after an answer.
     turn += ends[-1] if "tool_calls" in message else ends[:2][-1]
     return {

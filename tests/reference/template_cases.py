@@ -18,8 +18,8 @@ from jinja2 import TemplateError
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-FAMILIES = r"^(own|gemma3?\.|llama3|mistral|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)"
-SPECIAL = r"<\|\w+\|?>|<\w+\|>|<｜[^｜]+｜>|<\w+_of_\w+>|<seed:[be]os>|\[/?[A-Z_]{4,}\]|</?assistant>"
+FAMILIES = r"^(own|gemma3?\.|gemma4|llama3|mistral|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)"
+SPECIAL = r'<\|\w+\|?>|<\w+\|>|<｜[^｜]+｜>|<\w+_of_\w+>|<seed:[be]os>|\[/?[A-Z_]{4,}\]|</?assistant>|<\|"\|>'
 # The EOS tokens of a template are the first of these groups that it has. gpt-oss's `<|call|>` is missing, as in its first release.
 ENDS = [
     ["<|return|>"],

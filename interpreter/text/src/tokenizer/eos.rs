@@ -26,7 +26,8 @@ pub struct EndToken {
 /// The template's framing of an assistant turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TurnFormat {
-    /// The added tokens between a user's text and the assistant's, except the tags of thoughts.
+    /// The added tokens between a user's text and the assistant's, except the tags of thoughts. In Gemma 4, also the end of a
+    /// tool's result.
     pub header: Vec<u32>,
     /// All text after the content of the last message.
     pub suffix: String,

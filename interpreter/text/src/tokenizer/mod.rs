@@ -25,6 +25,7 @@ use rlhf_image::{ImageLayout, reference};
 use serde_json::{Map, Value as Json};
 
 use crate::split::channels::ChannelTokens;
+use crate::tool_calls::gemma::ResultTokens;
 use crate::{Conversation, Message};
 use eos::TurnFormat;
 use example::TextStart;
@@ -60,6 +61,8 @@ pub struct Tokenizer {
     pub(crate) turn_format: TurnFormat,
     /// Present for the harmony format.
     pub(crate) channels: Option<ChannelTokens>,
+    /// Present for Gemma 4's format.
+    result_tokens: Option<ResultTokens>,
     dropped_fields: dropped_fields::DroppedFieldCache,
     /// The roles whose messages the template is known to render.
     rendered_roles: RwLock<HashSet<guard::RolePosition>>,
@@ -127,6 +130,7 @@ impl Tokenizer {
             end_of_text: end,
             turn_format: TurnFormat::default(),
             channels: None,
+            result_tokens: None,
             dropped_fields: dropped_fields::DroppedFieldCache::default(),
             rendered_roles: RwLock::default(),
             listed,
@@ -139,7 +143,11 @@ impl Tokenizer {
         tokenizer.turn_format = TurnFormat::of(&tokenizer, &stops);
         let turn_end = tokenizer.turn_format.end.as_ref().map(|end| end.id);
         tokenizer.channels = ChannelTokens::of(&tokenizer);
+        tokenizer.result_tokens = ResultTokens::of(&tokenizer);
+        tokenizer.turn_format.header.extend(tokenizer.result_tokens.map(|tokens| tokens.close));
+
         let call_end = tokenizer.channels.and_then(|channels| channels.call);
+        let call_end = call_end.or(tokenizer.result_tokens.map(|tokens| tokens.open));
         let mut seen = HashSet::new();
         tokenizer.eos = stops.into_iter().chain(turn_end).chain(call_end).filter(|id| seen.insert(*id)).collect();
         Ok(tokenizer)

@@ -27,10 +27,12 @@ impl Tokenizer {
         // already sampled an end token, the template's copy is then dropped.
         let mut ids = self.encode(&format!("{end}{rest}"), false)?;
         let ends = self.answer_ends();
+        let opens_reply =
+            |id| self.turn_format.ends_by_role || self.result_tokens.is_some_and(|tokens| tokens.open == id);
         if let Some(sampled_end) = sampled.last().filter(|sampled_end| ends.contains(sampled_end) && !end.is_empty())
             && let Some(at) = ids.iter().position(|id| ends.contains(id))
-            // If EOS is the next role's token, a different EOS token cannot replace it.
-            && (ids[at] == *sampled_end || !self.turn_format.ends_by_role)
+            // If EOS also opens the next message, a different EOS token cannot replace it.
+            && (ids[at] == *sampled_end || !opens_reply(ids[at]))
         {
             ids.drain(..=at);
         }

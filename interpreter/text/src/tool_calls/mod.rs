@@ -1,5 +1,6 @@
 //! Tool calls in model output. A template's format is the one whose parser reads back a call that the template has rendered.
 
+pub(crate) mod gemma;
 pub(crate) mod parse;
 mod typed;
 
@@ -10,7 +11,7 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::split::thoughts::TurnStart;
 use crate::tokenizer::{Tokenizer, Turn};
-use crate::{Conversation, Message, Tools, warning};
+use crate::{Conversation, Message, Tools, answer_of, warning};
 pub use typed::unchecked;
 
 /// The key of a tool message that has the result as a list.
@@ -37,12 +38,14 @@ pub enum CallFormat {
     DeepSeek,
     /// `<|tool_call_begin|>functions.f:0<|tool_call_argument_begin|>{…}`: Kimi K2.
     Kimi,
+    /// `<|tool_call>call:f{x:<|"|>…<|"|>}<tool_call|>`: Gemma 4.
+    Gemma,
 }
 
 /// The formats that are read from a turn's text.
-const TEXT_FORMATS: [CallFormat; 8] = {
+const TEXT_FORMATS: [CallFormat; 9] = {
     use CallFormat::*;
-    [Tagged, Elements, Marked, Bare, Keyed, Pythonic, DeepSeek, Kimi]
+    [Tagged, Elements, Marked, Bare, Keyed, Pythonic, DeepSeek, Kimi, Gemma]
 };
 
 /// A parsed tool call.
@@ -99,7 +102,20 @@ impl Tokenizer {
         let format = detected.or(described).ok_or_else(|| no_tools(why))?;
 
         self.check_reply(&result(&Err(String::new()), 0, ""))?;
+        if format == CallFormat::Gemma && self.lacks_header_after_result(&question) {
+            return Err(no_tools("has no generation prompt for the turn that follows a result"));
+        }
         Ok(format)
+    }
+
+    /// Whether the model would have to write its own header after a tool's result, as with DiffusionGemma's template. The
+    /// header would then be read as a part of the answer.
+    fn lacks_header_after_result(&self, question: &Conversation) -> bool {
+        let calls = [Ok(ToolCall { name: "forecast".into(), arguments: Map::new(), id: None })];
+        let prompt =
+            question.followed_by(&[with_calls(&Message::new("assistant", ""), &calls), result(&calls[0], 0, "Dry.")]);
+        let turn = self.rendered_answer(&prompt, Message::new("assistant", "No.")).ok().flatten();
+        turn.is_some_and(|turn| !answer_of(&turn.text).trim_start().starts_with("No."))
     }
 
     /// A D316 warning if the template does not show the tools to the model, as DeepSeek's do not.

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value as Json};
 
 use super::typed::{Argument, call, schema_of};
-use super::{CallFormat, ParsedCall};
+use super::{CallFormat, ParsedCall, gemma};
 use crate::split::thoughts::{self, TurnStart};
 use crate::{big_integers, python_literal};
 
@@ -30,12 +30,12 @@ const KIMI: SectionTags = SectionTags {
 
 /// Every tag that has a meaning in some format.
 static TAGS: LazyLock<Regex> = LazyLock::new(|| {
-    let tags = r"<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
+    let tags = r"<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>|<\|tool_call>";
     crate::pattern(&[tags, thoughts::TAG.as_str(), &DEEPSEEK.openings(), &KIMI.openings()].join("|"))
 });
 
 /// A parse result; the error is the bare reason.
-type Parsed<T> = Result<T, String>;
+pub(super) type Parsed<T> = Result<T, String>;
 
 /// Returns the text before a turn's first call, and its calls. `tools` are the schemas.
 pub(crate) fn read<'t>(
@@ -104,6 +104,7 @@ pub(crate) fn read<'t>(
             (CallFormat::Bare, PYTHON_TAG) => parser.enclosed(tag, None, Parser::json_calls),
             (CallFormat::DeepSeek, _) if DEEPSEEK.opens(tag) => parser.section(tag, &DEEPSEEK),
             (CallFormat::Kimi, _) if KIMI.opens(tag) => parser.section(tag, &KIMI),
+            (CallFormat::Gemma, gemma::CALL) => parser.enclosed(tag, Some(gemma::CALL_END), Parser::gemma_call),
             _ => {}
         }
     }
@@ -152,9 +153,9 @@ impl SectionTags {
     }
 }
 
-struct Parser<'t, 's> {
+pub(super) struct Parser<'t, 's> {
     /// The remaining input.
-    rest: &'t str,
+    pub rest: &'t str,
     tools: &'s [Json],
     attempts: Vec<ParsedCall>,
 }
@@ -169,17 +170,17 @@ struct Delimiters {
 }
 
 impl<'t> Parser<'t, '_> {
-    fn peek(&self, text: &str) -> bool {
+    pub(super) fn peek(&self, text: &str) -> bool {
         self.rest.trim_start().starts_with(text)
     }
 
-    fn eat(&mut self, text: &str) -> bool {
+    pub(super) fn eat(&mut self, text: &str) -> bool {
         let Some(rest) = self.rest.trim_start().strip_prefix(text) else { return false };
         self.rest = rest;
         true
     }
 
-    fn expect(&mut self, text: &str) -> Parsed<()> {
+    pub(super) fn expect(&mut self, text: &str) -> Parsed<()> {
         let next: String = self.rest.trim_start().chars().take(20).collect();
         self.eat(text).then_some(()).ok_or_else(|| match next.as_str() {
             "" => format!("{text} is missing"),
@@ -225,7 +226,7 @@ impl<'t> Parser<'t, '_> {
         }
     }
 
-    fn json(&mut self) -> Parsed<Json> {
+    pub(super) fn json(&mut self) -> Parsed<Json> {
         let mut values = Deserializer::from_str(self.rest).into_iter::<IgnoredAny>();
         values.next().ok_or("it is empty")?.map_err(|e| e.to_string())?;
         let text;
@@ -343,6 +344,16 @@ impl<'t> Parser<'t, '_> {
         }
 
         self.attempts.push(call(self.tools, name, arguments, None));
+        Ok(())
+    }
+
+    /// `call:f{a:1,b:<|"|>x<|"|>}`
+    fn gemma_call(&mut self) -> Parsed<()> {
+        self.expect("call:")?;
+        let name = self.name()?;
+        let arguments =
+            gemma::fields(self, 0)?.into_iter().map(|(key, value)| (key.trim_end().into(), Argument::Value(value)));
+        self.attempts.push(call(self.tools, name, arguments.collect(), None));
         Ok(())
     }
 

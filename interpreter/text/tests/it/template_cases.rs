@@ -140,7 +140,7 @@ fn check_written_calls(templates: &[Template]) {
 
 #[test]
 fn tool_calls_round_trip_in_every_format() {
-    assert_eq!(check_random_calls(&own_templates()), 9);
+    assert_eq!(check_random_calls(&own_templates()), 10);
 }
 
 /// Returns the number of formats.
@@ -234,7 +234,7 @@ fn slow_published_templates_pass_every_check() {
     check_replies(&templates);
     check_written_calls(&templates);
     // No package installs Kimi's template.
-    assert_eq!(check_random_calls(&templates), 8);
+    assert_eq!(check_random_calls(&templates), 9);
     check_end_tokens(&templates);
     check_role_marks(&templates);
 }

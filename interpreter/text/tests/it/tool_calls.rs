@@ -3,8 +3,10 @@
 use std::sync::LazyLock;
 
 use rlhf_text::tool_calls::CallFormat::{self, *};
-use rlhf_text::{Tokenizer, Tools, big_integers};
+use rlhf_text::{Conversation, Message, Tokenizer, Tools, Turn, big_integers};
 use serde_json::{Value, json};
+
+const GEMMA_TEMPLATE: &str = include_str!("../fixtures/templates/own-gemma.jinja");
 
 static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
     Tokenizer::load(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer").as_ref()).unwrap()
@@ -86,6 +88,7 @@ fn json_arguments_are_coerced_to_their_schema() {
             (Tagged, format!("<tool_call>{call}</tool_call>")),
             (Marked, format!(r#"[TOOL_CALLS]f[ARGS]{{"x": {written}}}"#)),
             (Pythonic, format!("<function_calls>f(x={written})</function_calls>")),
+            (Gemma, format!("<|tool_call>call:f{{x:{}}}<tool_call|>", written.replace('"', "<|\"|>"))),
             (Bare, call.clone()),
         ] {
             assert_eq!(parse_calls("", form, &turn, &json!({ "type": kind })), expected, "{turn}");
@@ -149,4 +152,80 @@ fn split_ignores_calls_inside_thoughts() {
         let expected = if is_called { r#"{"x":1}"# } else { "" };
         assert_eq!(parse_calls(prompt, Tagged, &turn, &json!({})), expected, "{prompt}{turn}");
     }
+}
+
+#[test]
+fn gemma_calls_are_parsed_or_reported() {
+    // Parentheses stand for the tags of a call, and `~` for the quote token.
+    for (turn, expected) in [
+        ("(call:f{x:1}) and (call:f{ x : 1, }", "1 1"),
+        ("(call:f{})", "{}"),
+        (r#"(call:f{~x~:"a\n","y":~a\n~})"#, r#"{"x":"a\n","y":"a\\n"}"#),
+        ("(call:f{x:[None,null,true,-1e-3,{a b:[]}]})", r#"{"x":[null,null,true,-0.001,{"a b":[]}]}"#),
+        ("(call:f{x:~,y:})<channel|>~})", r#"{"x":",y:}<tool_call|><channel|>"}"#),
+        ("(call:f{x})(call:f{x:1})", "! 1"),
+        ("(call:f{x:1,x:2})", "!"),
+        ("(call:f{x:1 y:2})", "!"),
+        ("(call:f{x:word})", "!"),
+        ("(call:f{x:~open})", "!"),
+        ("(call:f{x:})", "!"),
+        ("(f{x:1})", "!"),
+        ("<|channel>thought\n(call:f{x:0})<channel|>(call:f{x:1})", "1"),
+        ("<|channel>thought\n(call:f{x:0})", ""),
+    ] {
+        let turn = turn.replace('(', "<|tool_call>").replace(')', "<tool_call|>").replace('~', "<|\"|>");
+        assert_eq!(parse_calls("", Gemma, &turn, &json!({})).replace(r#"{"x":1}"#, "1"), expected, "{turn}");
+    }
+}
+
+#[test]
+fn gemma_calls_have_a_depth_limit() {
+    for (open, close) in [("[", "]"), ("{x:", "}")] {
+        for (depth, is_refused) in [(63, false), (64, true), (50_000, true)] {
+            let turn = format!("<|tool_call>call:f{{x:{}1{}}}", open.repeat(depth), close.repeat(depth));
+            assert_eq!(parse_calls("", Gemma, &turn, &json!({})) == "!", is_refused, "{open} {depth}");
+        }
+    }
+}
+
+/// A tokenizer in Gemma 4's format whose configuration lists no EOS.
+fn gemma_tokenizer(template: &str) -> Tokenizer {
+    let special = ["<|turn>", "<turn|>", "<|channel>", "<channel|>", "<|tool_response>", "<tool_response|>"];
+    let config = json!({ "additional_special_tokens": special, "chat_template": template });
+
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("tokenizer.json"), include_str!("../fixtures/tokenizer/tokenizer.json")).unwrap();
+    std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).unwrap();
+    Tokenizer::load(dir.path()).unwrap()
+}
+
+#[test]
+fn gemma_result_is_opened_once_after_any_end_token() {
+    let tokenizer = gemma_tokenizer(GEMMA_TEMPLATE);
+    assert_eq!(tokenizer.decode_all(tokenizer.eos()), "<turn|><|tool_response>");
+
+    let result = [Message::new("tool", "Dry.").with("name", "f")];
+    for (end, opening) in [("<|tool_response>", ""), ("<turn|>", "<|tool_response>"), ("}", "<|tool_response>")] {
+        let sampled = tokenizer.encode(end, false).unwrap();
+        let reply = tokenizer.reply(&Conversation::user("?"), &sampled, &result, Turn::Open).unwrap();
+        assert_eq!(tokenizer.decode_all(&reply), format!(r#"{opening}<|"|>Dry.<|"|><tool_response|>"#));
+    }
+}
+
+#[test]
+fn gemma_thought_before_a_result_is_not_continued() {
+    let tokenizer = gemma_tokenizer(GEMMA_TEMPLATE);
+    let prompt = "<|turn>model\n<|channel>thought\nAsk.<channel|><|tool_response>Dry.<tool_response|>";
+    let continued = |end| tokenizer.continued_thought(&tokenizer.encode(&format!("{prompt}{end}"), false).unwrap());
+    assert_eq!(continued(""), None);
+    assert_eq!(continued("<|channel>thought\n").as_deref(), Some("<|channel>thought\n"));
+}
+
+#[test]
+fn gemma_template_is_refused_if_its_prompt_lacks_the_header_after_a_result() {
+    assert_eq!(gemma_tokenizer(GEMMA_TEMPLATE).call_format().unwrap(), Gemma);
+
+    let always_writes_header = GEMMA_TEMPLATE.replace("if not follows_result", "if true");
+    let error = gemma_tokenizer(&always_writes_header).call_format().unwrap_err();
+    assert!(error.code == "D316" && error.message.contains("no generation prompt"), "{error:?}");
 }

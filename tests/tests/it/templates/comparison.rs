@@ -129,11 +129,12 @@ pub fn rollout(tokens: &Tokenizer, case: &Case) -> Outcome {
 
         let calls = message.calls().iter().map(|call| &call["function"]);
         let calls = calls.filter(|call| turn.text.contains(call["arguments"]["shelf"].as_str().unwrap()));
-        compare_texts(
-            "the calls",
-            &json!(Vec::from_iter(split.calls.iter().flatten())).to_string(),
-            &json!(Vec::from_iter(calls)).to_string(),
-        )?;
+        let parsed = json!(Vec::from_iter(split.calls.iter().flatten()));
+        let expected = json!(Vec::from_iter(calls));
+        // Values are compared, not texts: Gemma 4's templates sort the arguments.
+        if parsed != expected {
+            return Err(Failure::Differs(format!("the calls: {parsed}, not {expected}")));
+        }
 
         context.extend(sampled);
         messages_read = turn.index + 1;

@@ -19,7 +19,8 @@ use comparison::{Failure, Outcome};
 
 const PASSES: &str = "yes";
 /// The templates of the families in `docs/guides/models.md`.
-const FAMILIES: &str = r"^(gemma3?(_training)?$|llama3|mistral|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)";
+const FAMILIES: &str =
+    r"^(gemma3?(_training)?$|gemma4|llama3|mistral|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)";
 
 fn own_templates() -> PathBuf {
     root().join("interpreter/text/tests/fixtures/templates")

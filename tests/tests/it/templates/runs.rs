@@ -78,7 +78,7 @@ fn play_published(half: usize) {
 #[test]
 fn environments_and_agents_get_the_prompts_of_transformers() {
     let (_files, templates) = templates(&own_templates());
-    let kinds = ["own-channels", "own-deepseek", "own-keyed", "own-kimi"];
+    let kinds = ["own-channels", "own-deepseek", "own-gemma", "own-keyed", "own-kimi"];
     templates
         .iter()
         .filter(|template| kinds.contains(&&*template.name))
