@@ -491,7 +491,7 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     let residual = product(&[residual_elements(shape, width), 4 * width]);
     let largest = attention.max(delta).div_ceil(tp).max(mlp.div_ceil(tp).saturating_add(experts));
     let on_residual = product(&[extras.transient, width]).div_ceil(if layout.sp { tp } else { 1 });
-    largest.max(on_residual).saturating_add(residual)
+    largest.saturating_add(residual).max(on_residual)
 }
 
 /// Bytes per local token that attention needs under context parallelism: keys and values of all members in two orders, and in
