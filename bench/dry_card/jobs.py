@@ -165,10 +165,10 @@ JOBS = {
         mean_length=1500,
     ),
     "qwen4": made_up(
-        ALGORITHMS / "dapo.rlhf",
+        PROGRAMS / "lora.rlhf",
         {"base": "Qwen3.8-Flash-Next"},
-        "4 layers of Qwen3.8-Flash-Next with its n-gram table, the shipped dapo with LoRA, 4 × 8 responses of up to 2,304 tokens",
-        params={"lora": "8", "batch": "4", "limit": "2304", "margin": "256", "held": "none"},
+        "4 layers of Qwen3.8-Flash-Next with its n-gram table, GRPO with LoRA, 16 × 8 responses of up to 2,304 tokens",
+        params={"rank": "8", "batch": "16", "limit": "2304"},
         layers=4,
         iterations=1,
         mean_length=2000,
