@@ -135,11 +135,14 @@ def distributions(model, inputs, ids, is_sampled):
     is_sampled = torch.tensor(is_sampled)
     is_image = (ids == model.config.image_token_id) & ~is_sampled
     more = {"mm_token_type_ids": is_image.long()} if "mm_token_type_ids" in inputs else {}
-    unused = max(set(range(256)) - set(ids[0].tolist()))
-    more |= {"input_ids": ids.masked_fill(is_image, unused), "attention_mask": torch.ones_like(ids)}
+    # N-gram embeddings hash the placeholder, so the images get another id only if it was sampled.
+    placeholder = model.config.image_token_id
+    if placeholder in ids[0, is_sampled]:
+        placeholder = max(set(range(256)) - set(ids[0].tolist()))
+    more |= {"input_ids": ids.masked_fill(is_image, placeholder), "attention_mask": torch.ones_like(ids)}
     with (
-        patch.object(model.config, "image_token_id", unused),
-        patch.object(model.model, "image_token_id", unused, create=True),
+        patch.object(model.config, "image_token_id", placeholder),
+        patch.object(model.model, "image_token_id", placeholder, create=True),
     ):
         logits = model(**dict(inputs) | more, use_cache=False).logits
     return logits[0, :-1][is_sampled[1:]].log_softmax(-1)
