@@ -52,8 +52,10 @@ pub struct NestedScales {
 #[derive(Debug, Default)]
 pub struct DenseMatrices {
     pub names: HashSet<String>,
-    /// Their elements outside the routed experts, and within them.
-    pub elements: [u64; 2],
+    /// The number of dense elements outside the routed experts.
+    pub elements: u64,
+    /// The number of dense elements in the routed experts.
+    pub expert_elements: u64,
 }
 
 /// Whether the checkpoint in `dir` is in this format.
@@ -122,7 +124,7 @@ impl QuantState {
 }
 
 impl DenseMatrices {
-    /// Finds them in the checkpoint in `dir`. Any other format has none.
+    /// Finds the dense matrices of the checkpoint in `dir`. Any other format has none.
     pub fn of(dir: &Path, config: &Config) -> Result<DenseMatrices> {
         if !is_nf4(dir) {
             return Ok(DenseMatrices::default());
@@ -154,7 +156,7 @@ impl DenseMatrices {
         })
     }
 
-    /// Collects the matrices of each fused tensor that has one which `is_unquantized`, by its name [`within_body`].
+    /// Collects the dense matrices and those fused with them. `is_unquantized` takes a name from [`within_body`].
     fn select(config: &Config, is_unquantized: impl Fn(&str) -> bool) -> DenseMatrices {
         let is_dense = |matrix: &WholeParameter| {
             let has_blocks_across_rows = matrix.shape[1] % BLOCK != 0;
@@ -164,7 +166,10 @@ impl DenseMatrices {
         let mut dense = DenseMatrices::default();
         for (param, fused) in parameters::of_layers(config) {
             if param.is_linear() && fused.iter().any(is_dense) {
-                dense.elements[usize::from(param.stack.is_some())] += param.elements();
+                match param.stack {
+                    Some(_) => dense.expert_elements += param.elements(),
+                    None => dense.elements += param.elements(),
+                }
                 dense.names.extend(fused.into_iter().map(|matrix| matrix.name));
             }
         }

@@ -62,8 +62,10 @@ pub struct PassShape {
     pub f32_residual: bool,
     /// Whether its checkpoint is an adapter, whose terms a frozen copy holds beside the shared base.
     pub starts_from_adapter: bool,
-    /// Parameters that stay dense under `bits: 4`, since their checkpoint says so: outside the routed experts, and within them.
-    pub dense_parameters: [u64; 2],
+    /// Parameters outside the routed experts that stay dense under `bits: 4`, since their checkpoint says so.
+    pub dense_parameters: u64,
+    /// Parameters of the routed experts that stay dense for the same reason.
+    pub dense_expert_parameters: u64,
     /// Whether LoRA leaves its experts without adapters.
     pub has_frozen_experts: bool,
     /// Whether inference servers get its LoRA adapters rather than merged weights.
@@ -271,7 +273,8 @@ impl ModelShape {
                 has_balance_loss: config.balance().is_some(),
                 f32_residual: false,
                 starts_from_adapter: false,
-                dense_parameters: [0; 2],
+                dense_parameters: 0,
+                dense_expert_parameters: 0,
                 servers_read_adapters: crate::weight_sync::servers_read_adapters(config),
                 has_frozen_experts: totals.has_bare_linears,
                 chosen_experts: routing.map_or(0, |routing| routing.top_k as u64),

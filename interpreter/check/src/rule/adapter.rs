@@ -63,7 +63,7 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
 }
 
 /// Fails if the model's checkpoint is an adapter whose tensors do not fit its base, which is in `base_dir`.
-pub fn check_tensors(model: &Model, base_dir: &Path, config: &Config, folder: &Path) -> rlhf_checkpoint::Result<()> {
+pub fn check_fit(model: &Model, base_dir: &Path, config: &Config, folder: &Path) -> rlhf_checkpoint::Result<()> {
     let Some(dir) = model.kind.checkpoint().and_then(|name| hub::adapter(name, folder)) else { return Ok(()) };
     let contents = AdapterContents::open(&dir, config)?;
     contents.check_base(base_dir, config)?;

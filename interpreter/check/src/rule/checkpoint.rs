@@ -97,7 +97,7 @@ fn check_tensors(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> 
     let dir = hub::local_config(checkpoint, folder).filter(|_| model.init == Init::Checkpoint)?;
     let config = Config::load(&dir).ok()?;
     let outcome =
-        DenseMatrices::of(&dir, &config).and_then(|_| super::adapter::check_tensors(model, &dir, &config, folder));
+        DenseMatrices::of(&dir, &config).and_then(|_| super::adapter::check_fit(model, &dir, &config, folder));
     Some(unloadable::diagnostic(outcome.err()?, span))
 }
 

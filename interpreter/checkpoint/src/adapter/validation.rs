@@ -12,6 +12,9 @@ use crate::header::{self, TensorEntry};
 use crate::parameters::{WholeParameter, tower_name};
 use crate::{Config, Error, HeadKind, Result, files};
 
+const OTHER_BASE_HELP: &str =
+    "`base_model_name_or_path` in adapter_config.json must name the model that it was trained on";
+
 impl AdapterContents {
     /// Fails unless the adapter fits the format and the vision tower of the checkpoint in `dir`.
     pub fn check_base(&self, dir: &Path, config: &Config) -> Result<()> {
@@ -128,9 +131,6 @@ impl AdapterContents {
         error.help(if parameter.starts_with(SCALAR_HEAD) { "load it with `scalar(…)`" } else { OTHER_BASE_HELP })
     }
 }
-
-const OTHER_BASE_HELP: &str =
-    "`base_model_name_or_path` in adapter_config.json must name the model that it was trained on";
 
 /// The parameters outside the decoder that a run keeps; `None` if the weights are not downloaded yet.
 fn tower_parameters(dir: &Path, config: &Config) -> Result<Option<Vec<WholeParameter>>> {

@@ -209,6 +209,7 @@ pub fn declared_shape(dir: &Path, graph: &Graph, model: &Model, folder: &Path) -
     let mut shape = shape.declared(model);
     let dense = DenseMatrices::of(dir, &config).map_err(|error| hub::unloadable::diagnostic(error, model.span))?;
     shape.passes.dense_parameters = dense.elements;
+    shape.passes.dense_expert_parameters = dense.expert_elements;
 
     // The cost of a vision tower depends on the prompts' images. If the data does not tell, assume one image per
     // prompt.

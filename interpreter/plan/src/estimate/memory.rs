@@ -145,8 +145,9 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
 
 /// Bytes of the `parameters` in a device's layers under `bits: 4`.
 fn nf4_bytes(parameters: u64, dtype: Dtype, shape: &ModelShape, layout: &Layout) -> u64 {
-    let [others, experts] = shape.passes.dense_parameters.map(|count| stage(count, shape, layout) / layout.tp as u64);
-    let dense = parameters.min(others + experts / layout.expert_replicas() as u64);
+    let on_device = |count: u64| stage(count, shape, layout) / layout.tp as u64;
+    let dense_experts = on_device(shape.passes.dense_expert_parameters) / layout.expert_replicas() as u64;
+    let dense = parameters.min(on_device(shape.passes.dense_parameters) + dense_experts);
     (parameters - dense).div_ceil(64).saturating_mul(NF4_BLOCK).saturating_add(dense * element_size(dtype))
 }
 
@@ -583,7 +584,8 @@ mod tests {
             servers_read_adapters: false,
             has_balance_loss: false,
             starts_from_adapter: false,
-            dense_parameters: [0; 2],
+            dense_parameters: 0,
+            dense_expert_parameters: 0,
             has_frozen_experts: false,
             chosen_experts: 0,
             moe_layers: 0,

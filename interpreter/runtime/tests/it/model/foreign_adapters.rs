@@ -67,7 +67,7 @@ fn dense_matrices_are_the_unquantized_ones_and_those_fused_with_them() -> Outcom
     for dir in [&folder(NF4), without_weights.path()] {
         let dense = DenseMatrices::of(dir, &Config::load(dir)?)?;
         assert_eq!(dense.names, modules.map(|module| format!("model.layers.{module}.weight")).into());
-        assert_eq!(dense.elements, [(64 + 32 + 32 + 64) * 64, 0]);
+        assert_eq!((dense.elements, dense.expert_elements), ((64 + 32 + 32 + 64) * 64, 0));
     }
     Ok(())
 }
