@@ -116,7 +116,10 @@ fn layers(fields: &Fields, config: &Config) -> Result<BTreeSet<usize>> {
 fn end_token(fields: &Fields) -> Result<u32> {
     let ids = &fields.0["eos_token_id"];
     let first = ids.as_u64().or(ids[0].as_u64()).and_then(|id| u32::try_from(id).ok());
-    first.ok_or_else(|| Error::new(format!("n-gram embeddings need a token in `eos_token_id`; it is {}", short(ids))))
+    first.ok_or_else(|| {
+        Error::new(format!("n-gram embeddings need a token in `eos_token_id`; it is {}", short(ids)))
+            .help("restore the `eos_token_id` that the model was published with")
+    })
 }
 
 /// The distance between the seeds of consecutive tables.
