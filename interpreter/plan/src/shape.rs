@@ -54,7 +54,10 @@ pub struct ModelShape {
 }
 
 /// Properties of a model that its passes, its KV cache and its weight sync depend on, beside its sizes.
+///
+/// Run directories store it, so a field that an older run lacks takes its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PassShape {
     /// Whether training adds an MoE balance loss, which keeps groups whole.
     pub has_balance_loss: bool,
@@ -92,7 +95,7 @@ pub struct PassShape {
     pub latent: Option<u64>,
     /// The vision tower, if the program has images.
     pub tower: Option<TowerShape>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub extras: Option<LayerExtras>,
 }
 
@@ -428,6 +431,12 @@ pub(crate) fn shares(heads: u64, ranks: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_pass_shape_opens_without_later_fields() {
+        let stored = serde_json::from_str(r#"{"chosen_experts": 8}"#).ok();
+        assert_eq!(stored, Some(PassShape { chosen_experts: 8, ..PassShape::default() }));
+    }
 
     #[test]
     fn parameters_of_smollm2_match_transformers() {
