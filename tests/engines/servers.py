@@ -132,7 +132,13 @@ class Run:
         return " ".join(self.log.read_text().replace("│", " ").split())
 
     def wait(self, code=0, says=""):
-        assert self.process.wait(PATIENCE) == code and says in self.said(), self.log.read_text()
+        try:
+            self.process.wait(PATIENCE)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            raise AssertionError(f"still running after {PATIENCE} s:\n{self.log.read_text()}") from None
+
+        assert self.process.returncode == code and says in self.said(), self.log.read_text()
         assert not any(key in self.said() for key in KEYS.values())
         return self
 
