@@ -75,12 +75,14 @@ def start(name, *flags, text=None, **parts):
 
 
 def outcome(run):
-    """The responses, rewards and final weights."""
-    return (
+    """The responses, rewards and final weights. Removes the run's directory, which is 2 GB for SmolLM2."""
+    results = (
         [sample["response"] for sample in run.wait().lines("samples")],
         run.curve("reward"),
         (run.out / "policy/model.safetensors").read_bytes(),
     )
+    shutil.rmtree(run.out)
+    return results
 
 
 def guess():
