@@ -11,6 +11,7 @@ use serde_json::{Value as Json, json};
 use super::eos::SENTINEL;
 use super::{Tokenizer, Turn};
 use crate::split::thoughts::{TAG, without_tags};
+use crate::tool_calls::LIST;
 use crate::{Conversation, Message};
 
 /// An assistant message as the template renders it when it is the last.
@@ -98,6 +99,30 @@ impl Tokenizer {
         let end = usual_end.or_else(|| self.leading_end(&text, &ends));
         let rest = text.split_off(end.map_or(0, |end| end.text.len()));
         Ok(Some(Bridge { end: text, rest }))
+    }
+
+    /// `chat` without the text beside its answered tool calls from index `from` on, if the template moves such text after
+    /// the results, as Gemma 4's does. The model writes it before them, so a bridge must not repeat it.
+    pub(super) fn without_moved_text(&self, chat: &Conversation, from: usize) -> Option<Conversation> {
+        let has_text_before_result = |index: &usize| match &chat.messages[*index..] {
+            [answer, next, ..] => !answer.calls().is_empty() && !answer.text().is_empty() && next.role() == "tool",
+            _ => false,
+        };
+        let indices = Vec::from_iter((from..chat.messages.len()).filter(has_text_before_result));
+        let first = *indices.first()?;
+
+        const TEXT: &str = "Let me look that up.";
+        let probe = chat.with(&chat.messages[..first + 2]).replacing(first, chat.messages[first].with("content", TEXT));
+        let result = chat.messages[first + 1].without(&[LIST]).with("content", SENTINEL);
+        if !self.render_after(&probe, first + 1, result, Turn::Closed).ok()??.contains(TEXT) {
+            return None;
+        }
+
+        let mut messages = chat.messages.to_vec();
+        for index in indices {
+            messages[index] = messages[index].with("content", "");
+        }
+        Some(chat.with(messages))
     }
 
     /// Divides the `text` of a rendered message at its EOS.

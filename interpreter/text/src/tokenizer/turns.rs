@@ -17,6 +17,9 @@ use super::template::Rendered;
 use super::{EncodedExample, Tokenizer, Turn};
 use crate::{Conversation, Message, warning};
 
+const JOINED_HELP: &str =
+    "no text is lost: each answer is trained as the model would generate it, and later turns see it in that form";
+
 /// A rendered conversation and the byte ranges that are trained on.
 struct MaskedText {
     text: String,
@@ -53,17 +56,27 @@ impl Tokenizer {
         };
         let chat = prompt.followed_by(self.bounded_messages(&response.messages));
         let from = prompt.messages.len();
-        let rendered = self.render_marked(&chat, Turn::Closed)?;
+        let mut rendered = self.render_marked(&chat, Turn::Closed)?;
 
         let mut warnings = vec![];
-        let Some((prompt_text, mut masked)) = self.masked_text(&chat, from, &rendered, &mut warnings)? else {
+        let mut located = self.masked_text(&chat, &chat, from, &rendered, &mut warnings)?;
+
+        let is_unchanged = located.as_ref().is_some_and(|(_, masked)| masked.text == rendered.text);
+        let shortened = if is_unchanged { None } else { self.without_moved_text(&chat, from) };
+        if let Some(history) = &shortened {
+            warnings.clear();
+            rendered = self.render_marked(history, Turn::Closed)?;
+            located = self.masked_text(&chat, history, from, &rendered, &mut warnings)?;
+        }
+
+        let Some((prompt_text, mut masked)) = located else {
             self.check_messages_read(&chat, 0, Turn::Closed, &rendered.text)?;
             return Err(no_continuation());
         };
         self.check_messages_read(&chat, 0, Turn::Closed, &masked.text)?;
         if masked.text != rendered.text {
             check_text_read(&rendered.text, &masked.text)?;
-            warnings.push(rewrite_warning());
+            warnings.push(if shortened.is_some() { move_warning() } else { rewrite_warning() });
         }
         warnings.splice(..0, self.dropped_fields(&chat, from, &masked.text[prompt_text.len()..]));
 
@@ -105,9 +118,13 @@ impl Tokenizer {
     }
 
     /// The rendered prompt, and the text that continues it with the messages from index `from` on. `None` if they cannot be located.
+    ///
+    /// Each answer comes from `chat`, and the text around it from `history`, whose rendering is `full`. The two differ only by
+    /// [`Tokenizer::without_moved_text`].
     fn masked_text(
         &self,
         chat: &Conversation,
+        history: &Conversation,
         from: usize,
         full: &Rendered,
         warnings: &mut Vec<Diagnostic>,
@@ -116,7 +133,7 @@ impl Tokenizer {
         let uses_blocks = !full.generated.is_empty() && indices.clone().all(|index| chat.messages[index].is_trained());
         let mut answers = vec![];
         if let Some(first) = indices.next() {
-            let Some(answer) = self.answer(chat, first, &full.text)? else {
+            let Some(answer) = self.answer(&chat.messages[first], history, first, &full.text)? else {
                 return Ok(None);
             };
             answers.push(answer);
@@ -136,7 +153,7 @@ impl Tokenizer {
         }
 
         for index in indices {
-            let Some(mut answer) = self.answer(chat, index, &full.text)? else {
+            let Some(mut answer) = self.answer(&chat.messages[index], history, index, &full.text)? else {
                 return Ok(None);
             };
             if !answer.turn.follows_prompt() {
@@ -148,14 +165,13 @@ impl Tokenizer {
 
         let masked = match mask_full_rendering(full, &answers) {
             Some(masked) => Some(masked),
-            None => self.join_turns(chat, &answers)?,
+            None => self.join_turns(history, &answers)?,
         };
         Ok(masked.filter(|masked| masked.text.starts_with(&prompt_text)).map(|masked| (prompt_text, masked)))
     }
 
-    /// Renders assistant message `index`. `full` is the rendered conversation.
-    fn answer(&self, chat: &Conversation, index: usize, full: &str) -> Result<Option<Answer>> {
-        let message = &chat.messages[index];
+    /// Renders an assistant's `message` at `index` of `chat`. `full` is the rendered conversation.
+    fn answer(&self, message: &Message, chat: &Conversation, index: usize, full: &str) -> Result<Option<Answer>> {
         let is_last = index + 1 == chat.messages.len();
         let turn = if is_last {
             self.last_turn(chat, full)?
@@ -259,7 +275,15 @@ fn rewrite_warning() -> Diagnostic {
     warning(
         Code::TemplateNotAPrefix,
         "the template removes text from earlier turns, such as their thoughts; here it stays",
-        "no text is lost: each answer is trained as the model would generate it, and later turns see it in that form",
+        JOINED_HELP,
+    )
+}
+
+fn move_warning() -> Diagnostic {
+    warning(
+        Code::TemplateNotAPrefix,
+        "the template moves the text beside tool calls after their results; here it stays before them",
+        JOINED_HELP,
     )
 }
 

@@ -229,3 +229,25 @@ fn gemma_template_is_refused_if_its_prompt_lacks_the_header_after_a_result() {
     let error = gemma_tokenizer(&always_writes_header).call_format().unwrap_err();
     assert!(error.code == "D316" && error.message.contains("no generation prompt"), "{error:?}");
 }
+
+#[test]
+fn text_that_a_template_moves_after_a_result_is_trained_once_before_it() {
+    let moves_text = GEMMA_TEMPLATE
+        .replace(r#"message.content or """#, r#"message.content if loop.last or not message.tool_calls else """#)
+        .replace("<tool_response|>", "<tool_response|>{{ loop.previtem.content }}");
+    let calls = json!([{ "function": { "name": "f", "arguments": {} } }]);
+    let response = Conversation::new([
+        Message::new("assistant", "Wait.").with("tool_calls", calls),
+        Message::new("tool", "Dry."),
+        Message::new("assistant", "No."),
+    ]);
+
+    let tokenizer = gemma_tokenizer(&moves_text);
+    let example = tokenizer.encode_example((&Conversation::user("?")).into(), (&response).into()).unwrap();
+    assert_eq!(
+        tokenizer.decode_all(&example.response),
+        r#"Wait.<|tool_call>call:f{}<tool_call|><|tool_response><|"|>Dry.<|"|><tool_response|>No.<turn|>"#
+    );
+    assert!(example.assistant[0]);
+    assert!(example.warnings[0].message.contains("moves the text beside tool calls"), "{:?}", example.warnings);
+}

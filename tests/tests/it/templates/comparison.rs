@@ -1,7 +1,7 @@
 //! One conversation through one template, as SFT and as sampled turns, against transformers.
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_text::{Message, ThoughtMarks, Tokenizer, Tools, Turn};
+use rlhf_text::{EncodedExample, Message, ThoughtMarks, Tokenizer, Tools, Turn};
 use serde_json::json;
 
 use super::cases::{Case, outline, undated, words};
@@ -46,9 +46,7 @@ pub fn sft(tokens: &Tokenizer, case: &Case) -> Outcome {
         compare_texts("the text", rendered, whole)?;
     }
 
-    let trained =
-        example.response.iter().zip(&example.assistant).filter_map(|(id, is_trained)| is_trained.then_some(*id));
-    let trained = tokens.decode_all(&Vec::from_iter(trained));
+    let trained = trained_text(tokens, &example);
     let masked = case.trained.as_ref().filter(|_| !is_joined).unwrap_or(&decoded);
     let is_from_assistant = |word: &&str| ["answer", "thought", "argument"].iter().any(|kind| word.starts_with(kind));
     compare_texts(
@@ -81,6 +79,32 @@ pub fn sft(tokens: &Tokenizer, case: &Case) -> Outcome {
     }
 
     if has_warning("drops `tool_calls`") { Err(Failure::Refused("D311".into())) } else { Ok(()) }
+}
+
+/// Adds a remark to each message with tool calls, and checks that an SFT example trains on each once and repeats none.
+pub fn sft_with_remarks(tokens: &Tokenizer, case: &Case) -> Outcome {
+    let mut messages = case.messages.clone();
+    let mut remarks = vec![];
+    for message in messages.iter_mut().filter(|message| !message.calls().is_empty()) {
+        let remark = format!("remark{:04}", remarks.len());
+        *message = message.with("content", &*remark);
+        remarks.push(remark);
+    }
+
+    let first = messages.iter().position(|message| message.role() == "assistant").unwrap();
+    let (prompt, response) = messages.split_at(first);
+    let example = tokens.encode_example((&case.chat(prompt)).into(), (&case.chat(response)).into())?;
+    let texts = [tokens.decode_all(&example.response), trained_text(tokens, &example)];
+    match texts.into_iter().find(|text| remarks.iter().any(|remark| text.matches(remark).count() != 1)) {
+        Some(text) => Err(Failure::Differs(format!("not every remark is once in {text:?}"))),
+        None => Ok(()),
+    }
+}
+
+fn trained_text(tokens: &Tokenizer, example: &EncodedExample) -> String {
+    let trained =
+        example.response.iter().zip(&example.assistant).filter_map(|(id, is_trained)| is_trained.then_some(*id));
+    tokens.decode_all(&Vec::from_iter(trained))
 }
 
 /// Replays a conversation turn by turn, and checks each prompt, thought, answer and tool call.

@@ -91,3 +91,21 @@ fn slow_every_published_template_passes_or_is_refused_as_the_manual_says() {
     let page = std::fs::read_to_string(root().join("docs/reference/chat-templates.md")).unwrap();
     assert!(page.contains(&rows), "the manual's table should be:\n{rows}");
 }
+
+#[test]
+fn slow_gemma4_templates_have_the_text_beside_tool_calls_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let published = std::fs::read_dir(variable("RLHF_TEMPLATES")).unwrap().flatten();
+    for file in published.filter(|file| file.file_name().to_string_lossy().starts_with("gemma4")) {
+        std::fs::copy(file.path(), folder.path().join(file.file_name())).unwrap();
+    }
+
+    let (_files, templates) = templates(folder.path());
+    assert!(!templates.is_empty());
+    for template in templates {
+        for case in template.cases.iter().filter(|case| case.has_tools()) {
+            let outcome = comparison::sft_with_remarks(&template.tokens, case);
+            assert!(outcome.is_ok(), "{} {}: {outcome:?}", template.name, case.shape);
+        }
+    }
+}
