@@ -73,8 +73,18 @@ impl<'a> Targets<'a> {
         self.tables().iter().any(|named| *named == table || config.tied)
     }
 
-    /// Fails for a target that `model` does not have. With `tokens` > 0 trained token rows, also fails if every table is a target.
+    /// Fails for a target that `model` does not have or cannot train. With `tokens` > 0 trained token rows, also fails if
+    /// every table is a target.
     pub fn check(self, tokens: usize, config: &Config, model: &str) -> Result<()> {
+        let frozen = Layer::frozen_modules(config);
+        if let Some(target) = self.linears().find(|target| frozen.iter().any(|name| is_named(target, name))) {
+            let error =
+                Error::new(format!("`{target}` of `{model}` gets no gradient, so its adapter would never train"));
+            return Err(error.help(format!(
+                "remove it from `targets:`; to continue an adapter that already has it, use {ALL_LINEAR}"
+            )));
+        }
+
         let known = Layer::adaptable_modules(config);
         if let Some(target) = self.linears().find(|target| !known.iter().any(|name| is_named(target, name))) {
             return Err(unknown_target(target, config, model));

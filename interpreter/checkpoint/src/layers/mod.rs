@@ -174,9 +174,19 @@ impl Layer {
 
     /// The short names of the linear layers that LoRA can adapt, such as `q_proj`, in the order of the model.
     pub fn adaptable_modules(config: &Config) -> Vec<String> {
+        Layer::linear_modules(config, |param| !param.is_frozen)
+    }
+
+    /// The short names of the linear layers that no gradient reaches.
+    pub fn frozen_modules(config: &Config) -> Vec<String> {
+        Layer::linear_modules(config, |param| param.is_frozen)
+    }
+
+    fn linear_modules(config: &Config, is_listed: impl Fn(&Param) -> bool) -> Vec<String> {
         let mut names: Vec<String> = vec![];
         let params = Layer::distinct(config).into_iter().flat_map(|(layer, _)| layer.params);
-        for part in params.filter(|param| param.role == Role::Linear).flat_map(|param| param.parts) {
+        for part in params.filter(|param| param.role == Role::Linear && is_listed(param)).flat_map(|param| param.parts)
+        {
             // The `q_proj` of `self_attn.q_proj.weight`.
             let last = part.name.rsplit('.').nth(1).unwrap_or_default();
             if !names.iter().any(|name| name == last) {

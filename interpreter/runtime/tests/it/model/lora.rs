@@ -357,6 +357,19 @@ fn adapt_rejects_an_unknown_target_and_lists_the_valid_ones() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn adapt_rejects_a_target_that_gets_no_gradient() -> Outcome {
+    let mut model = Model::load(&folder("qwen4"), Dtype::F32)?;
+    let config = model.config.clone();
+    for target in ["index_qk_proj", "indexer.index_qk_proj"] {
+        let fault = model.adapt(&config, &lora(&["q_proj", target]), &INIT).err().ok_or("it is accepted")?;
+        assert!(fault.to_string().starts_with(&format!("`{target}` of `policy` gets no gradient")), "{fault}");
+    }
+
+    model.adapt(&config, &lora(&["all-linear"]), &INIT)?;
+    Ok(())
+}
+
 fn with_adapter(base: &str, adapter: &Path) -> Result<Checkpoint, Fault> {
     Checkpoint::open(&folder(base), Some(adapter))
 }
