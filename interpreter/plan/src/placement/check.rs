@@ -146,8 +146,11 @@ impl<'g> PlacedCall<'g> {
         let kv_heads = shape.kv_heads.max(1);
         (tp > kv_heads).then(|| {
             let copies = tp / kv_heads;
-            let message =
-                format!("`tp: {tp}` keeps {copies} copies of the {kv_heads} key and value heads of `{model}`");
+            let heads = match kv_heads {
+                1 => "only key and value head".into(),
+                _ => format!("{kv_heads} key and value heads"),
+            };
+            let message = format!("`tp: {tp}` keeps {copies} copies of the {heads} of `{model}`");
             let diagnostic = Diagnostic::warning(Code::KvHeadsReplicated, self.at("tp"), message);
             diagnostic.help(format!(
                 "up to `tp: {kv_heads}` there is one copy; the KV cache of a response is {copies} times as large"
