@@ -326,8 +326,8 @@ JOBS = {
     "lora-397b": large(
         PROGRAMS / "lora.rlhf",
         {"base": "Qwen3.5-397B-A17B"},
-        "Qwen3.5-397B-A17B with LoRA of rank 32, GRPO, 64 × 4 responses of up to 768 tokens",
-        params={"rank": "32", "batch": "64", "group": "4", "limit": "768"},
+        "Qwen3.5-397B-A17B with LoRA of rank 32, GRPO, 512 × 8 responses of up to 768 tokens",
+        params={"rank": "32", "batch": "512", "group": "8", "limit": "768"},
         nodes=32,
         mean_length=600,
     ),
