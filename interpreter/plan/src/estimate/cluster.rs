@@ -85,32 +85,34 @@ impl Link {
 }
 
 const GB: f64 = 1e9;
+const MIB: f64 = (1 << 20) as f64;
 const GIGABIT: f64 = GB / 8.0;
 
-/// Known devices: memory in GB, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, the bandwidths of NVLink (one direction, as
+/// Known devices: bytes of memory, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, the bandwidths of NVLink (one direction, as
 /// all-reduces reach it), of the network and of the host link in GB/s, host memory per device in GB, and the efficiency of matmuls.
 ///
+/// Memory is the total that `nvidia-smi` reports; the "GB" of a product's name are nearer to GiB, less what ECC takes.
 /// Peaks are the vendor's for dense matmuls; the network is one 200 Gb/s (Ampere) or 400 Gb/s adapter per device. The first six
 /// have PCIe in place of NVLink; their links, hosts and efficiency are assumptions, since no published step has calibrated them.
 #[rustfmt::skip]
 const KINDS: [(&str, [f64; 9]); 16] = [
-    ("t4", [16.0, 8.1, 8.1, 320.0, 6.0, 3.125, 10.0, 16.0, AMPERE]),
-    ("l4", [24.0, 121.0, 30.3, 300.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
-    ("a10", [24.0, 125.0, 31.2, 600.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
-    ("l40s", [48.0, 362.0, 91.6, 864.0, 12.0, 3.125, 20.0, 96.0, AMPERE]),
-    ("rtx4090", [24.0, 165.2, 82.6, 1008.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
-    ("rtx5090", [32.0, 209.5, 104.8, 1792.0, 24.0, 3.125, 45.0, 64.0, AMPERE]),
-    ("a100-40g", [40.0, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
-    ("a100-80g", [80.0, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
-    ("a800", [80.0, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, AMPERE]),
-    ("h20", [96.0, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, H20]),
-    ("h100-80g", [80.0, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
-    ("h800", [80.0, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, HOPPER]),
-    ("h200", [141.0, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
-    ("b200", [180.0, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, BLACKWELL]),
-    ("gb200", [186.0, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, BLACKWELL]),
+    ("t4", [15360.0 * MIB, 8.1, 8.1, 320.0, 6.0, 3.125, 10.0, 16.0, AMPERE]),
+    ("l4", [23034.0 * MIB, 121.0, 30.3, 300.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
+    ("a10", [23028.0 * MIB, 125.0, 31.2, 600.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
+    ("l40s", [46068.0 * MIB, 362.0, 91.6, 864.0, 12.0, 3.125, 20.0, 96.0, AMPERE]),
+    ("rtx4090", [24564.0 * MIB, 165.2, 82.6, 1008.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
+    ("rtx5090", [32607.0 * MIB, 209.5, 104.8, 1792.0, 24.0, 3.125, 45.0, 64.0, AMPERE]),
+    ("a100-40g", [40960.0 * MIB, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
+    ("a100-80g", [81920.0 * MIB, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
+    ("a800", [81920.0 * MIB, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, AMPERE]),
+    ("h20", [97871.0 * MIB, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, H20]),
+    ("h100-80g", [81559.0 * MIB, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
+    ("h800", [81559.0 * MIB, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, HOPPER]),
+    ("h200", [143771.0 * MIB, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
+    ("b200", [183359.0 * MIB, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, BLACKWELL]),
+    ("gb200", [189471.0 * MIB, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, BLACKWELL]),
     // A core with AVX-512: bf16 through AMX or vector instructions, and a share of the memory.
-    ("cpu", [8.0, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.55]),
+    ("cpu", [8.0 * GB, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.55]),
 ];
 
 // The constants of GPUs, calibrated on the published steps that `bench/yardstick` lists as its calibration set. Those are
@@ -146,7 +148,7 @@ impl DeviceSpec {
             f32_share: f32_flops / flops,
             efficiency,
             grouped_efficiency: GROUPED_EFFICIENCY,
-            memory: (memory * GB) as u64,
+            memory: memory as u64,
             bandwidth: bandwidth * GB,
             bandwidth_efficiency: BANDWIDTH_EFFICIENCY,
             kernel: KERNEL,
