@@ -23,9 +23,11 @@ const RECEIVING_END: u64 = 72 << 20;
 /// The peers on one machine. Those on others have few channels.
 const NVLINK_PEERS: usize = 7;
 
-/// Bytes that the driver keeps per layer for all of a model's decode graphs: about 64 graphs, of 16 kernels a layer and 4 KiB a
-/// kernel.
-const GRAPHS_PER_LAYER: u64 = 4 << 20;
+/// Kernels per layer in all of a model's decode graphs: about 64 graphs, of 16 kernels a layer.
+pub(super) const CAPTURED_PER_LAYER: u64 = 64 * 16;
+
+/// Bytes that the driver keeps per layer for those graphs, at 4 KiB a kernel.
+const GRAPHS_PER_LAYER: u64 = CAPTURED_PER_LAYER * (4 << 10);
 
 /// Bytes of the communicators of a rank that holds weights on these meshes. Groups with the same members share one.
 pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: usize) -> u64 {

@@ -18,6 +18,7 @@ use rlhf_graph::{ModelId, NodeId, NodeKind, Scope};
 use crate::copies::samples_late;
 use crate::estimate::cost::Costs;
 use crate::estimate::memory::{self, Memory, Role};
+use crate::estimate::overhead;
 use crate::estimate::overlap;
 pub use crate::estimate::overlap::Task;
 use crate::estimate::reallocation_cost;
@@ -356,14 +357,20 @@ impl<'w> Calls<'w> {
         workload.shapes[model.0 as usize].parameters() as f64 * width
     }
 
-    /// Seconds to reload a call's offloaded weights, and to move their optimizer state there and back.
+    /// Seconds to reload a call's offloaded weights and optimizer state, and to write back what changes.
     fn reload(&self, call: &Call, mesh: &Mesh) -> f64 {
         let device = &self.costs.cluster.device;
         let (Some(Offload::Host), Some(model), false) = (mesh.layout.offload, call.model, device.is_host()) else {
             return 0.0;
         };
         let memory = self.static_memory(model, mesh, call.role());
-        (memory.weights + 2 * memory.optimizer) as f64 / device.host
+        let trips = if self.costs.workload.graph.changes(model) { 2 } else { 1 };
+        let transfers = (trips * memory.weights + 2 * memory.optimizer) as f64 / device.host;
+
+        // CUDA graphs hold the weights' addresses, so they are captured again.
+        let layers = self.costs.workload.shapes[model.0 as usize].layers.div_ceil(mesh.layout.pp as u64);
+        let captured = if matches!(call.work, Work::Generate(_)) { layers * overhead::CAPTURED_PER_LAYER } else { 0 };
+        transfers + captured as f64 * device.launch
     }
 
     fn static_memory(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {

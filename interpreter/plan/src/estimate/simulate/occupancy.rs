@@ -35,7 +35,8 @@ pub struct Occupancy {
     pub ranges: Vec<RangeMemory>,
     /// Capacity of the KV cache of each `generate` call, by node.
     pub caches: BTreeMap<u32, CacheBudget>,
-    /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average.
+    /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average. Of the calls
+    /// that share an offloaded copy, one has `offload: host`, since it is reloaded once.
     pub effective: Vec<Mesh>,
     /// The exchange of logits whose buffers are counted.
     pub logits: LogitsExchange,
@@ -89,6 +90,8 @@ struct PlacedCopy {
     role: Role,
     /// Whether the copy lags behind training, because it serves calls that sample with `stale:` ([`Call::late`]).
     is_stale: bool,
+    /// The index of the call that trains it, or else of its first reader.
+    owner: usize,
 }
 
 impl PlacedCopy {
@@ -288,9 +291,13 @@ impl Calls<'_> {
                     self.width(call),
                 )
                 .saturating_add(self.distribution_bytes(call, &mesh.layout)),
-                reloaded: copy.map_or(Memory::default(), |c| weights[c].reloaded),
+                reloaded: self.reloaded(placed, index),
                 frees_gradients: false,
             };
+            if let Some((copy, mesh)) = copy.map(|c| &copies[c]).zip(effective.get_mut(index)) {
+                let is_charged = copy.owner == index || call.trains();
+                mesh.layout.offload = copy.mesh.layout.offload.filter(|_| is_charged);
+            }
             if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host() {
                 let state = copy.map_or(0, |c| weights[c].offloaded.optimizer);
                 need.activations = need.activations.max(state.min(memory::OPTIMIZER_BUCKETS));
@@ -324,6 +331,36 @@ impl Calls<'_> {
             needs.push(need);
         }
         CallNeeds { needs, caches, effective }
+    }
+
+    /// The offloaded state that is on the fullest device of a call while it runs. A copy stays from its first use in the step or
+    /// in an evaluation until its last, which may be the update of an EMA.
+    fn reloaded(&self, placed: &PlacedCalls, index: usize) -> Memory {
+        let scope = |call: &Call| self.costs.workload.graph.dag.node(call.node).scope;
+        let (call, mesh) = placed.calls[index];
+        let is_present = |copy: &PlacedCopy| {
+            let uses = |(other, mesh): &(&Call, &Mesh)| copy.serves(other, mesh) && scope(other) == scope(call);
+            let is_averaged = |(ema, toward): &(ModelId, ModelId)| {
+                copy.model == *ema || (copy.model == *toward && copy.role == Role::Trained)
+            };
+            placed.calls[..=index].iter().any(uses)
+                && (placed.calls[index..].iter().any(uses) || self.emas.iter().any(is_averaged))
+        };
+        let present = placed.copies.iter().zip(&placed.weights).filter(|(copy, _)| {
+            copy.mesh.layout.offload == Some(Offload::Host) && copy.mesh.intersects(mesh) && is_present(copy)
+        });
+
+        let on_rank = |rank: usize| {
+            let held = present.clone().filter(|(_, memory)| memory.devices.contains(&rank));
+            held.fold(Memory::default(), |sum, (_, CopyMemory { reloaded, .. })| Memory {
+                weights: sum.weights + reloaded.weights,
+                optimizer: sum.optimizer + reloaded.optimizer,
+                adapters: sum.adapters + reloaded.adapters,
+                ..sum
+            })
+        };
+        let first_ranks = present.clone().map(|(copy, _)| copy.mesh.first.max(mesh.first));
+        first_ranks.map(on_rank).max_by_key(Memory::total).unwrap_or_default()
     }
 
     /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.
@@ -411,20 +448,21 @@ impl Calls<'_> {
     /// All weight copies; calls with the same sharding use the same copy.
     fn copies(&self, calls: &[(&Call, &Mesh)]) -> Vec<PlacedCopy> {
         let mut copies: Vec<PlacedCopy> = vec![];
-        for (call, mesh) in calls {
+        for (owner, (call, mesh)) in calls.iter().enumerate() {
             let Some(model) = call.model else {
                 continue;
             };
             let role = call.role();
             match copies.iter_mut().find(|c| c.serves(call, mesh)) {
                 Some(known) if call.trains() => {
-                    (known.role, known.mesh) = (role, **mesh);
+                    let layout = Layout { offload: mesh.layout.offload.or(known.mesh.layout.offload), ..mesh.layout };
+                    *known = PlacedCopy { role, owner, mesh: Mesh { layout, ..**mesh }, ..*known };
                 }
                 Some(known) => {
                     let offload = known.mesh.layout.offload.or(mesh.layout.offload);
                     known.mesh.layout.offload = offload;
                 }
-                None => copies.push(PlacedCopy { model, mesh: **mesh, role, is_stale: call.late }),
+                None => copies.push(PlacedCopy { model, mesh: **mesh, role, is_stale: call.late, owner }),
             }
         }
 
