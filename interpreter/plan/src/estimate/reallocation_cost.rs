@@ -1,12 +1,13 @@
 //! The time to reshard weights between layouts.
 //!
 //! Every target rank needs its shard of its stage's layers. Elements that it has stay; those on its machine come from there;
-//! the rest come from other machines, once per machine.
+//! the rest come from other machines, once per machine. A source packs what it sends, and a target unpacks or copies all
+//! that it needs.
 
 use std::ops::Range;
 
 use crate::estimate::cluster::Cluster;
-use crate::layout::{Coordinates, Mesh};
+use crate::layout::{Coordinates, Mesh, Offload};
 
 /// Number of the target's machines that are examined; the others are assumed to be alike.
 const EXAMINED: usize = 8;
@@ -53,9 +54,21 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     let senders = from.layout.ranks() as f64;
     let receivers = to.layout.ranks().min(domain_size) as f64;
     let inter_node = (max_entering / receivers).max(total_entering / senders) * bytes / device.between.bandwidth;
-    let intra_node = intra_node * bytes / device.inside.bandwidth;
     let latency = if total_entering > 1e-9 { device.between.latency } else { device.inside.latency };
-    latency + intra_node + inter_node
+    latency + intra_node * bytes / device.inside.bandwidth + inter_node + bytes * packing(from, to, intra_node, cluster)
+}
+
+/// Seconds per byte of the model for the copies within a rank, if a target lacks this fraction of the model.
+fn packing(from: &Mesh, to: &Mesh, lacking: f64, cluster: &Cluster) -> f64 {
+    let device = &cluster.device;
+    let held = |mesh: &Mesh| replica_part(mesh) / (mesh.layout.tp * mesh.layout.pp) as f64;
+    // A bucket is packed once for all its receivers.
+    let per_source = |fraction: f64| held(from).min(fraction * to.layout.ranks() as f64 / from.layout.ranks() as f64);
+
+    let reads_host = from.layout.offload == Some(Offload::Host) && !device.is_host();
+    let upload = if reads_host { per_source(held(to)) / device.host } else { 0.0 };
+    // A copy reads and writes each byte.
+    upload + 2.0 * (per_source(lacking) + held(to)) / (device.bandwidth * device.bandwidth_efficiency)
 }
 
 /// The distinct tensor- and pipeline-parallel shards among some ranks, each with the part of it that they hold together.
@@ -106,6 +119,7 @@ mod tests {
         let mut cluster = Cluster::read("2x2:h100-80g").expect("a cluster");
         cluster.device.inside.bandwidth = 10.0;
         cluster.device.between.bandwidth = 1.0;
+        cluster.device.bandwidth = f64::INFINITY;
         cluster.device.inside.latency = 0.0;
         cluster.device.between.latency = 0.0;
         cluster
@@ -126,6 +140,20 @@ mod tests {
         assert_eq!(seconds(mesh(0, "d2"), mesh(0, "t2")), 0.0);
         // Under ZeRO-3 it holds half of each.
         assert_eq!(seconds(mesh(0, "d2z3"), mesh(0, "t2")), 0.5);
+    }
+
+    #[test]
+    fn resharding_pays_for_packing_and_for_an_offloaded_source() {
+        let mut cluster = cluster();
+        cluster.device.bandwidth = 100.0;
+        cluster.device.bandwidth_efficiency = 1.0;
+        cluster.device.host = 5.0;
+
+        // Each rank copies its half; or packs a half, sends it and writes the whole; or first uploads its half.
+        for (from, to, expected) in [("d2", "t2", 0.2), ("t2", "d2", 0.2 + 1.0 + 0.4), ("t2oh", "d2", 2.0 + 1.6)] {
+            let seconds = seconds(&mesh(0, from), &mesh(0, to), 20.0, &cluster);
+            assert!((seconds - expected).abs() < 1e-9, "{from} to {to}: {seconds}");
+        }
     }
 
     #[test]
