@@ -16,6 +16,8 @@ use crate::shape::ModelShape;
 const ATTENTION_EFFICIENCY: f64 = 0.6;
 /// Rows of the busiest rank over the mean, where ranks hold whole experts.
 const IMBALANCE: f64 = 1.2;
+/// The fixed cost of a tile of a grouped GEMM, as further width of an expert. It is assumed to be one tile's width.
+const TILE_OVERHEAD: f64 = 128.0;
 /// Reads and writes of the residual per layer, outside its matmuls: two norms, two additions.
 const RESIDUAL_ACCESSES: f64 = 10.0;
 /// Reads and writes of a token's copy for one expert: into the first projection, out of the second, and the weighted sum.
@@ -150,7 +152,7 @@ impl Roofline<'_> {
 
         // All other operations are memory-bound: count the elements that they read and write per token.
         let functions = FUNCTION_ACCESSES * shape.extras().function_elements as f64 / layers;
-        let residual = (RESIDUAL_ACCESSES * hidden + functions) / if layout.sp { tp } else { 1.0 };
+        let residual = (RESIDUAL_ACCESSES * hidden + functions) / if layout.sp && op != Op::Decode { tp } else { 1.0 };
         let copies = ROUTED_ACCESSES * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
         let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
         // A decode step reads and writes every recurrent state.
@@ -170,14 +172,27 @@ impl Roofline<'_> {
 
     /// Seconds of the forward matmuls of a mean layer's routed experts.
     pub fn expert_matmuls(&self, tokens: f64, weight_bytes: f64) -> f64 {
+        if self.shape.experts == 0 {
+            return 0.0;
+        }
+
         let weights = self.routed_parameters() / self.layout.tp as f64;
-        let chosen = self.shape.passes.chosen_experts as f64 / self.shape.experts.max(1) as f64;
+        let chosen = self.shape.passes.chosen_experts as f64 / self.shape.experts as f64;
         let replicas = self.layout.expert_replicas() as f64;
 
         // An expert is read if any token of the replicas that share it chooses it.
         let read = weights / replicas * (1.0 - (1.0 - chosen).powf(tokens.max(1.0) * replicas));
         let busiest = if self.layout.ep > 1 { IMBALANCE } else { 1.0 };
-        self.matmul(tokens * weights * chosen * busiest / self.device.grouped_efficiency, read * weight_bytes)
+        let efficiency = self.device.grouped_efficiency * self.slice_efficiency();
+        self.matmul(tokens * weights * chosen * busiest / efficiency, read * weight_bytes)
+    }
+
+    /// Efficiency of a GPU's GEMMs on tensor-parallel slices of experts, relative to whole ones. A narrow slice leaves tiles partly
+    /// empty, and gives the down projection a short sum for each tile that it writes.
+    fn slice_efficiency(&self) -> f64 {
+        let slices = if self.device.is_host() { 1 } else { (self.layout.tp / self.layout.ep).max(1) };
+        let width = self.shape.passes.expert_width as f64;
+        (width + TILE_OVERHEAD) / (width + slices as f64 * TILE_OVERHEAD)
     }
 
     /// Parameters of a mean layer's routed experts.
