@@ -5,6 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::shape::ModelShape;
 
+/// Seconds that a point gets if the difference of two timings is not positive, or too short for the clock.
+pub const SHORTEST: f64 = 1e-7;
+/// The factor by which a smaller size must be slower than a larger one to count as noise.
+const NOISE: f64 = 1.5;
+
 /// The measurements of a device.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
@@ -52,6 +57,16 @@ pub enum Op {
 }
 
 impl Profile {
+    /// The points that noise has spoiled: those without a measurable time, and those much slower than a larger size.
+    pub fn noisy(&self) -> impl Iterator<Item = &Point> {
+        self.points.iter().filter(|point| {
+            let is_alike =
+                |other: &&Point| (other.op, other.shape, other.dtype) == (point.op, point.shape, point.dtype);
+            let mut larger = self.measured().filter(is_alike).filter(|other| other.size > point.size);
+            point.seconds <= SHORTEST || larger.any(|other| NOISE * other.seconds < point.seconds)
+        })
+    }
+
     /// The ratio of measured to estimated seconds for an operation of this `size`. `estimate` gives the roofline
     /// seconds of a measured point.
     ///
@@ -64,7 +79,7 @@ impl Profile {
         size: f64,
         estimate: impl Fn(&Point) -> f64,
     ) -> Option<f64> {
-        let points = self.points.iter().filter(|p| p.op == op);
+        let points = self.measured().filter(|p| p.op == op);
         let distance = |p: &Point| (p.dtype != dtype, shape_distance(&p.shape, shape));
         let nearest = points
             .clone()
@@ -86,6 +101,11 @@ impl Profile {
             (None, None) => return None,
         };
         Some(factor.exp())
+    }
+
+    /// The points with a measurable time. Any other would make the sizes around it nearly free.
+    fn measured(&self) -> impl Iterator<Item = &Point> + Clone {
+        self.points.iter().filter(|point| point.seconds > SHORTEST)
     }
 }
 
@@ -109,6 +129,17 @@ mod tests {
             "intermediate_size": 4 * hidden, "vocab_size": 100,
         });
         ModelShape::from_config(&config).expect("all sizes")
+    }
+
+    #[test]
+    fn noisy_points_are_listed_and_unmeasurable_ones_correct_nothing() {
+        let shape = shape(64);
+        let point = |(size, seconds)| Point { op: Op::Head, shape, dtype: Dtype::F32, size, context: 0.0, seconds };
+        let profile = Profile { points: [(1.0, 9.0), (2.0, 4.0), (4.0, SHORTEST), (8.0, 16.0)].map(point).into() };
+
+        assert_eq!(Vec::from_iter(profile.noisy().map(|point| point.size)), [1.0, 4.0]);
+        let factor = profile.correction(Op::Head, (&shape, Dtype::F32), 4.0, |point| point.size);
+        assert!(factor.is_some_and(|factor| (factor - 2.0).abs() < 1e-9), "{factor:?}");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rlhf_graph as graph;
 use rlhf_plan::estimate::machine::{Capacity, Measurement};
-use rlhf_plan::estimate::profile::{Op, Point, Profile};
+use rlhf_plan::estimate::profile::{Op, Point, Profile, SHORTEST};
 use rlhf_plan::job::{Event, ProfileJob, RankArgs};
 use rlhf_plan::shape::ModelShape;
 use tch::{Device, Kind, Tensor};
@@ -137,9 +137,6 @@ impl ProfiledModel {
         }
     }
 }
-
-/// Seconds below which differences of two measurements mean nothing.
-const SHORTEST: f64 = 1e-7;
 
 /// Seconds per layer, from two models of different depth.
 fn seconds_per_layer(shallow_seconds: f64, deep_seconds: f64) -> f64 {

@@ -93,6 +93,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     let is_first_task = launched.is_none_or(|launched| launched.task == 0);
     if is_first_task {
         output::out(&speeds::table(&measured, device));
+        measured.shared.iter().filter_map(speeds::noise_warning).for_each(|warning| output::err(&warning));
     }
 
     // Every machine writes the file, since they may share no disk. Earlier measurements of other models are kept.

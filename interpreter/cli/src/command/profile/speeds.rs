@@ -64,6 +64,19 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
     text
 }
 
+/// Returns a warning if noise has spoiled some of a measurement's timings.
+pub fn noise_warning(measurement: &Measurement) -> Option<String> {
+    let noisy = measurement.profile.noisy().count();
+    (noisy > 0).then(|| {
+        format!(
+            "warning: noise spoiled {noisy} of {} timings with {}, so forecasts may be off; profile again on an idle machine, \
+             or with a larger model\n",
+            measurement.profile.points.len(),
+            number::count(measurement.ranks, "rank")
+        )
+    })
+}
+
 /// Returns a model's tokens per second in scoring, in training, and in decoding one and many sequences.
 ///
 /// A profile times one layer and the output head separately, at several batch sizes. The time of the model is that of
