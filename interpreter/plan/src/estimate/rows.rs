@@ -153,6 +153,11 @@ impl Rows {
         }
     }
 
+    /// The number of responses in the priced batches.
+    pub fn priced_responses(&self) -> usize {
+        self.batches.iter().take(PRICED_BATCHES).map(|rows| rows.responses.len()).sum()
+    }
+
     /// The limit of the call's micro-batches, where memory allows `pass_tokens` in training.
     pub fn budget(
         &self,

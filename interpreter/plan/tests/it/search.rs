@@ -8,7 +8,7 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::{Activity, Forecast};
-use rlhf_plan::estimate::search::{SearchBudget, SearchResult, search};
+use rlhf_plan::estimate::search::{SearchBudget, SearchResult, TOLERANCE, search};
 use rlhf_plan::estimate::simulate::{Calls, Times, length};
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, RewardTime, Workload};
 use rlhf_plan::kv_cache::CacheBudget;
@@ -18,7 +18,7 @@ use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::shape::ModelShape;
 
-const GRPO: &str = r#"
+pub const GRPO: &str = r#"
 use std.grpo { group_relative }
 use std.ppo { clipped }
 data sums = jsonl("sums.jsonl") { question: text }
@@ -35,7 +35,7 @@ step over sums[B: 64], iterations: 1 {
 }
 "#;
 
-const PPO: &str = r#"
+pub const PPO: &str = r#"
 use std.ppo { clipped }
 data sums = jsonl("sums.jsonl") { question: text }
 model actor = causal("./model", dtype: bf16, optim: adamw(1e-6))
@@ -60,14 +60,14 @@ fn late(text: &str) -> Graph {
     graph(&text.replace("temperature: 1)", "temperature: 1, stale: 1)"))
 }
 
-fn graph(text: &str) -> Graph {
+pub fn graph(text: &str) -> Graph {
     let compiled = compile(&Request { name: "mine.rlhf", text, overrides: &[], load: &|_| None });
     let diagnostics = compiled.diagnostics;
     compiled.graph.unwrap_or_else(|| panic!("{diagnostics:?}"))
 }
 
 /// A Llama with so many layers of this width.
-fn shape(layers: u64, hidden: u64) -> ModelShape {
+pub fn shape(layers: u64, hidden: u64) -> ModelShape {
     let config = serde_json::json!({
         "num_hidden_layers": layers, "hidden_size": hidden, "num_attention_heads": hidden / 128,
         "num_key_value_heads": hidden / 512, "intermediate_size": 3 * hidden, "vocab_size": 32000,
@@ -100,7 +100,7 @@ fn search_within(graph: &Graph, shape: ModelShape, cluster: &Cluster, plans: usi
     with_calls(graph, shape, cluster, |calls| search(calls, &[], &budget))
 }
 
-/// Every aligned part of eight devices in every layout, as the search has them.
+/// Every aligned part of eight devices in every layout.
 fn meshes() -> Vec<Mesh> {
     let mut meshes = vec![];
     for size in [1, 2, 4, 8] {
@@ -119,13 +119,13 @@ fn meshes() -> Vec<Mesh> {
     meshes
 }
 
-/// The search against all plans on eight devices.
+/// The search against all aligned plans on eight devices.
 fn assert_matches_brute_force(graph: &Graph) {
     let cluster = cluster("8:a100-80g");
     // Small enough that no plan has to save memory.
     let shape = shape(16, 2048);
     let best = search_within(graph, shape, &cluster, 200_000).expect("it fits");
-    assert!((0.01..0.02).contains(&best.left), "{}", best.left);
+    assert!(best.left < 0.05, "{}", best.left);
 
     let optimum = with_calls(graph, shape, &cluster, |calls| {
         assert_eq!(calls.all().len(), 3);
@@ -156,10 +156,10 @@ fn assert_matches_brute_force(graph: &Graph) {
         optimum
     });
 
-    // A setting that saves less than 1 % is left out.
+    // A simpler plan may be 2 % slower.
     let ratio = best.best.seconds / optimum;
-    assert!((1.0 - 1e-9..1.01).contains(&ratio), "{} against {optimum}", best.best.seconds);
-    assert!((1.0 - best.left) * best.best.seconds <= optimum);
+    assert!(ratio <= 1.0 + TOLERANCE, "{} against {optimum}", best.best.seconds);
+    assert!((1.0 - best.left) * best.best.seconds <= optimum * (1.0 + 1e-9));
 }
 
 /// Seconds of `roll`, `ref` and `train policy`, and the source of those of moves.
@@ -293,6 +293,27 @@ fn stale_weights_take_one_more_copy() {
     assert_eq!(2 * weights(&late(GRPO)), 3 * weights(&graph(GRPO)));
 }
 
+#[test]
+fn offloaded_copy_stays_on_the_device_between_its_calls_and_is_reloaded_once() {
+    let graph = graph(GRPO);
+    with_calls(&graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
+        let forecast = |layouts: [&str; 3]| {
+            let meshes = layouts.map(|layout| Mesh { first: 0, layout: layout.parse().expect("a layout") });
+            let meshes = calls.all().iter().map(|call| call.node.0).zip(meshes).collect();
+            Forecast::new(calls, &Placement { ranks: 1, machine: 1, calls: meshes })
+        };
+
+        // The reference has the largest pass, and runs between the policy's two calls.
+        let resident = forecast(["g8", "m64", "d1"]);
+        let offloaded = [["g8oh", "m64", "d1"], ["g8", "m64", "oh"], ["g8oh", "m64", "oh"]].map(forecast);
+        assert_eq!(resident.memory[0].largest, "ref");
+        assert!(offloaded[0].seconds > resident.seconds);
+        for plan in &offloaded {
+            assert_eq!((&plan.memory, plan.seconds), (&resident.memory, offloaded[0].seconds));
+        }
+    });
+}
+
 /// A policy gradient on responses of at most `limit` tokens.
 fn reinforce(limit: usize) -> Graph {
     graph(&format!(
@@ -323,7 +344,7 @@ fn kv_cache_takes_free_memory_up_to_what_responses_need() {
     assert_eq!(peak(4096, "d1") - peak(3072, "d1"), 256 * 1024 * token);
     assert_eq!(peak(4096, "g128") - peak(3072, "g128"), 128 * 1024 * token);
     // 256 responses at this limit would take 137 GB.
-    assert!((72e9..80e9).contains(&(peak(16384, "d1") as f64)));
+    assert!((77e9..85e9).contains(&(peak(16384, "d1") as f64)));
 }
 
 #[test]
@@ -552,7 +573,7 @@ fn search_result_is_never_slower_with_more_memory() {
         cluster.device.memory = gigabytes * 1_000_000_000;
         let best = search_within(&graph, shape(32, 4096), &cluster, 60_000);
         let seconds = best.map_or(f64::INFINITY, |f| f.best.seconds);
-        assert!(seconds <= before * (1.0 + 1e-9), "{gigabytes}: {seconds} after {before}");
+        assert!(seconds <= before * (1.0 + TOLERANCE), "{gigabytes}: {seconds} after {before}");
         before = seconds;
     }
     assert!(before.is_finite());

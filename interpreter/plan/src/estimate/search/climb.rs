@@ -1,198 +1,219 @@
-//! Local search: hill climbing, one call at a time, with random restarts.
+//! Local search among the plans that fit: first for speed, then for simplicity.
 //!
-//! A plan is one mesh for each call. The *options* of a call are its candidate meshes, the fastest first.
+//! Several starting plans are annealed, and after each round the slower half is dropped. Every plan that is priced on the way
+//! enters a *front*, which keeps the fastest plan of each complexity. The result is chosen from it.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
+use std::collections::BTreeMap;
 
-use super::SearchBudget;
-use super::price::{Cost, Price, Prices};
-use super::space::WORTHWHILE;
-use crate::estimate::simulate::{Call, Times};
+use super::TOLERANCE;
+use super::complexity::{Complexity, Structure};
+use super::neighbours::Random;
+use super::price::Prices;
+use super::space::Space;
 use crate::layout::Mesh;
-use crate::placement::settings;
 
-/// Evaluations per distinct plan at most.
-const MAX_EVALUATIONS_PER_PLAN: f64 = 100.0;
-/// Number of starting plans.
-const STARTS: usize = 8;
-/// Number of starting plans whose iterations overlap.
-const OVERLAPPING_STARTS: usize = 3;
+/// For each round of annealing, the largest fraction by which one of its first steps may slow a plan.
+const TEMPERATURES: [f64; 4] = [0.06, 0.06, 0.04, 0.03];
+/// The work of making a neighbour, per call.
+const STEP_WORK: usize = 2;
+/// One in so many random neighbours gets further memory savings if it does not fit.
+const REPAIRED: usize = 4;
+/// Plans of the front from which a simpler one is sought.
+const SIMPLE_STARTS: usize = 4;
 
-/// The best plan reachable from the `initial` ones by changing one call's mesh at a time, with restarts that perturb a few
-/// calls.
-pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> Price {
-    // A small space is soon exhausted.
-    let option_counts = prices.options.iter().map(|options| options.len() as f64);
-    let mut evaluations_left =
-        (option_counts.product::<f64>() * MAX_EVALUATIONS_PER_PLAN).min(budget.plans as f64) as usize;
-
-    let mut starts: Vec<Price> = initial.iter().map(|meshes| prices.of(meshes)).collect();
-    // The most sharded meshes need the least memory.
-    let shards = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
-    let most_sharded = |options: &Vec<Mesh>| options.iter().rev().max_by_key(shards).copied();
-    let sharded = prices.options.iter().map(|options| most_sharded(options).unwrap_or_default());
-    let sharded: Vec<Mesh> = sharded.collect();
-    starts.push(prices.of(&sharded));
-    starts.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-    starts.truncate(STARTS);
-    starts.insert(0, prices.of(&around_longest(prices, sharded)));
-
-    let mut optima: Vec<Price> =
-        starts.into_iter().map(|start| descend(prices, start, &mut evaluations_left)).collect();
-    optima.extend(overlapping(prices, budget));
-    optima.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-    let mut best = optima.swap_remove(0);
-
-    let mut random = Random(budget.seed);
-    if !best.cost.fits() {
-        // Most likely no plan fits.
-        evaluations_left = evaluations_left.min(budget.plans / 10);
-    }
-    // Random restarts: give two or three calls of the best plan a random mesh, and descend again.
-    while evaluations_left > 0 {
-        let mut meshes = best.meshes.clone();
-        for _ in 0..2 + random.below(2) {
-            let call = random.below(meshes.len());
-            // The faster options are drawn more often.
-            let among = 1 + random.below(prices.options[call].len());
-            if let Some(mesh) = prices.options[call].get(random.below(among)) {
-                meshes[call] = *mesh;
-            }
-        }
-        evaluations_left -= 1;
-        let candidate = descend(prices, prices.of(&meshes), &mut evaluations_left);
-        if candidate.cost < best.cost {
-            best = candidate;
-        }
-    }
-    best
+/// A plan that fits.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    pub plan: Vec<Mesh>,
+    pub seconds: f64,
+    complexity: Complexity,
 }
 
-/// Simplifies `best` one call at a time, towards fewer settings and fewer weight copies. The result is slower by at
-/// most the fraction [`WORTHWHILE`].
-pub fn simplified(prices: &Prices, mut best: Price) -> Price {
-    let limit = Cost::Seconds(best.cost.seconds() * (1.0 + WORTHWHILE));
-    let complexity = |meshes: &[Mesh]| -> usize {
-        let is_new = |i: usize| !meshes[..i].iter().any(|other| other.shards_like(&meshes[i]));
-        let of_call = |i: usize| settings(&meshes[i].layout).len() + 2 * usize::from(is_new(i));
-        (0..meshes.len()).map(of_call).sum()
-    };
-
-    for call in 0..best.meshes.len() {
-        let ranks = best.meshes[call].ranks();
-        for option in prices.options[call].iter().filter(|mesh| mesh.ranks() == ranks) {
-            let mut meshes = best.meshes.clone();
-            meshes[call] = *option;
-            if let Some(candidate) = prices.under(&meshes, limit)
-                && complexity(&candidate.meshes) < complexity(&best.meshes)
-            {
-                best = candidate;
-            }
-        }
+impl Candidate {
+    /// The key by which the simplest plan is the least.
+    fn simplicity(&self) -> (Structure, f64) {
+        (self.complexity.structure, self.seconds * self.complexity.penalty())
     }
-    best
 }
 
-/// A starting plan that puts the longest call on its fastest mesh, and gives the other readers of that model the same
-/// sharding, so that they share one weight copy.
-///
-/// If that mesh needs most of the memory, hill climbing cannot reach this plan: moving one call at a time adds a copy
-/// that does not fit.
-fn around_longest(prices: &Prices, mut meshes: Vec<Mesh>) -> Vec<Mesh> {
-    let calls = prices.calls.all();
-    let by_time = |a: &usize, b: &usize| prices.least_seconds(*a).total_cmp(&prices.least_seconds(*b));
-    let longest = (0..calls.len()).max_by(by_time);
-    if let Some((longest, fastest)) = longest.and_then(|i| Some((i, prices.options[i].first()?))) {
-        for (i, call) in calls.iter().enumerate() {
-            if i == longest || call.model == calls[longest].model && !call.trains() {
-                let sharing = prices.options[i].iter().find(|mesh| mesh.shards_like(fastest));
-                meshes[i] = *sharing.unwrap_or(&meshes[i]);
-            }
-        }
-    }
-    meshes
+/// The state of a local search.
+pub struct Climb<'c> {
+    pub space: &'c Space<'c>,
+    pub prices: &'c Prices<'c>,
+    /// The seconds of the fastest plan so far.
+    pub fastest: f64,
+    front: BTreeMap<Complexity, Candidate>,
+    random: Random,
 }
 
-/// Local optima near the best plans that divide the devices between a `train` call and the opening call of the next iteration.
-/// Several calls have to move before iterations overlap, so no change of a single call leads there.
-fn overlapping(prices: &Prices, budget: &SearchBudget) -> Vec<Price> {
-    let ranks = prices.calls.costs.cluster.ranks();
-    let borders = BTreeSet::from_iter(prices.options.iter().flatten().map(|mesh| mesh.first));
+impl<'c> Climb<'c> {
+    pub fn new(space: &'c Space<'c>, prices: &'c Prices<'c>, seed: u64) -> Climb<'c> {
+        Climb { space, prices, fastest: f64::INFINITY, front: BTreeMap::new(), random: Random(seed) }
+    }
 
-    let mut plans: Vec<Vec<Mesh>> = vec![];
-    for [opening, train] in prices.calls.independent_pairs() {
-        // The opening call gets the ranks below `border`, and the trained model the rest. Calls of other models are
-        // tried on either side and on all ranks.
-        for &border in &borders {
-            for others in [0..border, border..ranks, 0..ranks] {
-                let devices = |call: &Call| match call.model {
-                    _ if call.node == opening.node => 0..border,
-                    model if model == train.model => border..ranks,
-                    model if model == opening.model => 0..border,
-                    _ => others.clone(),
+    /// Prices a plan as it is, if it fits and takes less than `limit` seconds.
+    pub fn priced(&mut self, plan: Vec<Mesh>, limit: f64) -> Option<Candidate> {
+        if !self.prices.may_beat(&plan, limit) {
+            return None;
+        }
+        let seconds = self.prices.price(&plan).ok().filter(|seconds| *seconds < limit)?;
+
+        let candidate = Candidate { complexity: Complexity::of(self.space, &plan), plan, seconds };
+        self.fastest = self.fastest.min(seconds);
+        if self.front.get(&candidate.complexity).is_none_or(|known| seconds < known.seconds) {
+            self.front.insert(candidate.complexity, candidate.clone());
+        }
+        Some(candidate)
+    }
+
+    /// Prices a plan as [`Climb::priced`] does, after adding the memory savings that it needs, the cheapest first.
+    pub fn repaired(&mut self, mut plan: Vec<Mesh>, limit: f64) -> Option<Candidate> {
+        let prices = self.prices;
+        let settings = &self.space.settings;
+        if !prices.may_beat(&plan, limit) {
+            return None;
+        }
+        let Err(mut lack) = prices.price(&plan) else {
+            return self.priced(plan, limit);
+        };
+
+        let timed = |(call, setting)| (prices.relaxed(&settings.with(&plan, call, setting)), (call, setting));
+        let mut savings = Vec::from_iter(settings.savings(&plan).into_iter().map(timed));
+        savings.retain(|(seconds, _)| *seconds < limit);
+        let smallest = settings.with_all(&plan, savings.iter().map(|(_, saving)| *saving));
+        if prices.price(&smallest).is_err_and(|lack| lack.devices > 0.0) {
+            return None;
+        }
+
+        savings.sort_by(|a, b| a.0.total_cmp(&b.0));
+        for (_, (call, setting)) in savings {
+            let next = settings.with(&plan, call, setting);
+            match prices.price(&next) {
+                Ok(_) => return self.priced(next, limit),
+                // Of two calls with the same peak, the first saving shows no gain.
+                Err(next_lack) if next_lack.total() <= lack.total() => (plan, lack) = (next, next_lack),
+                Err(_) => {}
+            }
+        }
+        self.priced(smallest, limit)
+    }
+
+    /// Gives each call in turn its best settings.
+    pub fn tuned(&mut self, mut best: Candidate) -> Candidate {
+        let space = self.space;
+        for &call in space.model_calls.iter().rev() {
+            for setting in space.settings.choices[call].iter().flatten() {
+                best = self.priced(space.settings.with(&best.plan, call, *setting), best.seconds).unwrap_or(best);
+            }
+        }
+        best
+    }
+
+    /// Searches for faster plans than `starts`, with about this much work.
+    pub fn speed_up(&mut self, mut starts: Vec<Candidate>, work: usize) {
+        let round_work = work / (TEMPERATURES.len() + 1);
+        for temperature in TEMPERATURES {
+            let share = round_work / starts.len().max(1);
+            let kept = starts.len().div_ceil(2);
+            starts = starts.into_iter().map(|start| self.annealed(start, temperature, share)).collect();
+            starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+            starts.dedup_by(|a, b| a.seconds == b.seconds);
+            starts.truncate(kept);
+        }
+
+        let deadline = self.prices.work() + round_work;
+        for start in starts {
+            self.descend(start, deadline, |climb, plan, best| climb.repaired(plan, best.seconds));
+        }
+    }
+
+    /// The simplest plan within the [`TOLERANCE`] of the fastest that takes at most `ceiling` seconds.
+    pub fn simplest(&mut self, ceiling: f64, work: usize) -> Option<Candidate> {
+        let limit = |climb: &Climb| ceiling.min(climb.fastest * (1.0 + TOLERANCE)) * (1.0 + 1e-9) + f64::MIN_POSITIVE;
+
+        // A simpler plan just beyond the limit may come within it, and the fastest has most time to trade.
+        let mut starts = self.simplest_of_structures(limit(self) * (1.0 + TOLERANCE));
+        starts.truncate(SIMPLE_STARTS - 1);
+        starts.extend(self.front.values().find(|known| known.seconds == self.fastest).cloned());
+        for mut current in starts {
+            let deadline = self.prices.work() + work / (SIMPLE_STARTS + 1);
+            while self.prices.work() < deadline {
+                let is_as_simple =
+                    |plan: &Vec<Mesh>| Complexity::of(self.space, plan).structure <= current.complexity.structure;
+                self.prices.charge(STEP_WORK * current.plan.len());
+                let Some(plan) = self.space.random_neighbour(&current.plan, &mut self.random).filter(is_as_simple)
+                else {
+                    continue;
                 };
-                plans.extend(fastest_on(prices, devices).filter(|plan| !plans.contains(plan)));
-            }
-        }
-    }
-
-    let mut starts: Vec<Price> = plans.iter().map(|meshes| prices.of(meshes)).collect();
-    starts.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-
-    // These starts have their own budget, since on many devices the others use up theirs.
-    let mut evaluations_left = budget.plans / 4;
-    starts.into_iter().take(OVERLAPPING_STARTS).map(|start| descend(prices, start, &mut evaluations_left)).collect()
-}
-
-/// The plan in which each model call has its fastest mesh of the given devices, if all have one.
-fn fastest_on(prices: &Prices, devices: impl Fn(&Call) -> Range<usize>) -> Option<Vec<Mesh>> {
-    let fastest = |(call, options): (&Call, &Vec<Mesh>)| {
-        options.iter().find(|mesh| call.model.is_none() || mesh.ranks() == devices(call)).copied()
-    };
-    prices.calls.all().iter().zip(&prices.options).map(fastest).collect()
-}
-
-/// Coordinate descent: gives each call in turn its best mesh, until none changes.
-fn descend(prices: &Prices, mut best: Price, evaluations_left: &mut usize) -> Price {
-    loop {
-        let before = best.cost;
-        for call in 0..best.meshes.len() {
-            for option in &prices.options[call] {
-                if *evaluations_left == 0 {
-                    return best;
-                }
-                // The options are sorted by their own time.
-                if prices.call(call, option) >= best.cost.seconds() {
-                    break;
-                }
-
-                let counted = prices.counted.get();
-                let mut meshes = best.meshes.clone();
-                meshes[call] = *option;
-                if let Some(candidate) = prices.under(&meshes, best.cost) {
-                    best = candidate;
-                }
-                // The candidate costs one evaluation, and one more for each memory estimate that it needed.
-                *evaluations_left = evaluations_left.saturating_sub(1 + prices.counted.get() - counted);
+                let is_simpler = Complexity::of(self.space, &plan).structure < current.complexity.structure;
+                let allowed = if is_simpler { limit(self) } else { current.seconds };
+                current = self.priced(plan, allowed).unwrap_or(current);
             }
         }
 
-        if best.cost >= before {
-            return best;
-        }
+        let start = self.simplest_of_structures(limit(self)).into_iter().next()?;
+        self.descend(start, self.prices.work() + work, |climb, plan, best| {
+            let is_as_simple = Complexity::of(climb.space, &plan).structure <= best.complexity.structure;
+            let next = if is_as_simple { climb.priced(plan, limit(climb)) } else { None };
+            next.filter(|next| next.simplicity() < best.simplicity())
+        });
+        self.simplest_of_structures(limit(self)).into_iter().next()
     }
-}
 
-/// SplitMix64 (Steele et al., 2014).
-struct Random(u64);
+    /// The best plan of each structure that takes less than `limit` seconds, the simplest first.
+    fn simplest_of_structures(&self, limit: f64) -> Vec<Candidate> {
+        let mut near = Vec::from_iter(self.front.values().filter(|known| known.seconds < limit).cloned());
+        near.sort_by(|a, b| {
+            a.simplicity().0.cmp(&b.simplicity().0).then(a.simplicity().1.total_cmp(&b.simplicity().1))
+        });
+        near.dedup_by_key(|known| known.complexity.structure);
+        near
+    }
 
-impl Random {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % bound.max(1) as u64) as usize
+    /// The fastest plan of a random walk that accepts ever smaller slowdowns. Each step's limit is drawn first, so that most
+    /// neighbours are rejected without an estimate of their memory.
+    fn annealed(&mut self, mut best: Candidate, temperature: f64, work: usize) -> Candidate {
+        let deadline = self.prices.work() + work;
+        let mut current = best.clone();
+        while self.prices.work() < deadline {
+            let remaining = (deadline - self.prices.work()) as f64 / work as f64;
+            let limit = current.seconds * (1.0 + temperature * remaining * remaining * self.random.slack());
+            self.prices.charge(STEP_WORK * current.plan.len());
+            let neighbour = self.space.random_neighbour(&current.plan, &mut self.random);
+            let Some(plan) = neighbour.filter(|plan| *plan != current.plan) else { continue };
+
+            let next =
+                if self.random.below(REPAIRED) == 0 { self.repaired(plan, limit) } else { self.priced(plan, limit) };
+            current = next.unwrap_or(current);
+            if current.seconds < best.seconds {
+                best = current.clone();
+            }
+        }
+        best
+    }
+
+    /// Coordinate descent: tries all settings and layouts of each call in turn, until `improve` accepts none or the work reaches
+    /// `deadline`. The first sweep is always completed.
+    fn descend(
+        &mut self,
+        mut best: Candidate,
+        deadline: usize,
+        improve: impl Fn(&mut Self, Vec<Mesh>, &Candidate) -> Option<Candidate>,
+    ) {
+        let space = self.space;
+        loop {
+            let before = best.plan.clone();
+            for &call in &space.model_calls {
+                for neighbours in [Space::with_other_layouts, Space::with_other_settings] {
+                    for plan in neighbours(space, &best.plan, call) {
+                        self.prices.charge(STEP_WORK * plan.len());
+                        best = improve(self, plan, &best).unwrap_or(best);
+                    }
+                }
+            }
+            if best.plan == before || self.prices.work() >= deadline {
+                return;
+            }
+        }
     }
 }

@@ -1,115 +1,227 @@
-//! The search space: candidate meshes and memory savings.
+//! The search space: ranges of devices, and the layouts of a call on each.
 
-use std::collections::HashMap;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
+use std::rc::Rc;
 
-use rlhf_graph::ModelId;
+use foldhash::fast::FixedState;
 use rlhf_graph::diag::Level;
 
+use super::settings::Settings;
 use crate::estimate::cluster::Cluster;
 use crate::estimate::memory::{self, Role};
 use crate::estimate::simulate::{Call, Calls};
-use crate::estimate::work::{Work, Workload};
-use crate::layout::{Layout, Mesh, Offload};
+use crate::estimate::work::Work;
+use crate::layout::{Layout, Mesh};
 use crate::placement::Placement;
 
-/// Machines up to which every range is tried; of more, only the aligned ones and those at either end.
-const EXHAUSTIVE_NODES: usize = 8;
-/// Minimum tokens of the longest sequence per context-parallel rank.
+/// Up to this many devices, a call may get any number of them, with any `cp` and `ep`. The same holds for machines.
+const FEW: usize = 16;
+/// Minimum tokens of the longest sequence per context-parallel rank, on CPUs and on many GPUs.
 const CONTEXT_TOKENS: f64 = 4096.0;
 /// The largest `ep`. Each member of an expert group has NCCL buffers for every other.
 const MAX_EP: usize = 64;
-/// The largest `decode`.
-const MAX_DECODE: usize = 1024;
-/// The part of a call's time that a setting must save to be worth writing.
-pub const WORTHWHILE: f64 = 0.01;
 
-/// Every mesh on which a call can run and might fit, the fastest first. If none fits, the result is the one mesh that
-/// needs the least memory. `seconds` gives the call's time on a mesh.
-pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Vec<Mesh> {
-    let cluster = calls.costs.cluster;
-    let Some(model) = call.model else {
-        // A reward has a single option. If it runs beside its sampling call, that call decides its real mesh, and all
-        // devices are used here to get a lower bound on its time.
-        let ranks = call.follows.map_or(1, |_| cluster.ranks());
-        return vec![Mesh { first: 0, layout: Layout::of(ranks, 1, 1) }];
-    };
+/// Values that have been computed, by key.
+pub type Memo<K, V> = RefCell<HashMap<K, V, FixedState>>;
 
-    let mut fitting = vec![];
-    let mut smallest = None;
-    let mut by_count: HashMap<usize, Vec<Layout>> = HashMap::new();
-    // Calls that share a server need the same first rank.
-    let can_start_anywhere = calls.costs.workload.graph.calls_sharing_servers(call.node).is_empty();
-    for devices in ranges(cluster).into_iter().filter(|devices| can_start_anywhere || devices.start == 0) {
-        let layouts = by_count.entry(devices.len()).or_insert_with(|| {
-            let mut candidates = layouts(calls, (call, model), devices.len());
-            candidates.retain(|layout| {
-                let bytes = least_memory(calls, (call, model), layout);
-                if smallest.is_none_or(|(least, _)| bytes < least) {
-                    smallest = Some((bytes, *layout));
-                }
-                bytes <= cluster.device.memory
-            });
-            candidates
-        });
+/// Rates a call's mesh, the lower the better, and gives it its initial settings. `None` excludes it.
+type Rating<'c> = &'c dyn Fn(usize, Mesh) -> Option<(f64, Layout)>;
 
-        for layout in layouts {
-            let plain = Mesh { first: devices.start, layout: *layout };
-            let larger = with_larger_batches(calls, call, plain);
-            let mesh = larger.filter(|mesh| seconds(mesh) < (1.0 - WORTHWHILE) * seconds(&plain));
-            fitting.push(mesh.unwrap_or(plain));
-        }
-    }
-    if fitting.is_empty() {
-        fitting.extend(smallest.map(|(_, layout)| Mesh { first: 0, layout }));
-    }
-
-    let mut timed: Vec<(f64, Mesh)> = fitting.into_iter().map(|m| (seconds(&m), m)).collect();
-    timed.sort_by(|a, b| a.0.total_cmp(&b.0));
-    timed.into_iter().map(|(_, mesh)| mesh).collect()
+/// The candidate meshes of all calls. Those of a range are listed when they are first asked for.
+pub struct Space<'c> {
+    pub calls: &'c Calls<'c>,
+    pub settings: Settings<'c>,
+    /// The indices of the calls that have a model.
+    pub model_calls: Vec<usize>,
+    /// The numbers of devices that a call may get, ascending.
+    pub counts: Vec<usize>,
+    /// By call, whether it shares a server. Such calls need the same first rank.
+    shares_server: Vec<bool>,
+    rating: Rating<'c>,
+    layouts: Memo<(usize, Range<usize>), Rc<[Layout]>>,
 }
 
-/// The valid layouts of a call on `count` devices, without memory savings.
-fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<Layout> {
+impl<'c> Space<'c> {
+    pub fn new(calls: &'c Calls<'c>, rating: Rating<'c>) -> Space<'c> {
+        let graph = calls.costs.workload.graph;
+        Space {
+            calls,
+            settings: Settings::new(calls),
+            model_calls: (0..calls.all().len()).filter(|call| calls.all()[*call].model.is_some()).collect(),
+            counts: counts(calls.costs.cluster),
+            shares_server: calls.all().iter().map(|call| !graph.calls_sharing_servers(call.node).is_empty()).collect(),
+            rating,
+            layouts: Memo::default(),
+        }
+    }
+
+    pub fn ranks(&self) -> usize {
+        self.calls.costs.cluster.ranks()
+    }
+
+    /// The layouts of a call on some devices, the best rated first. There are none on a range outside the space.
+    pub fn layouts(&self, call: usize, devices: &Range<usize>) -> Rc<[Layout]> {
+        if !self.contains(devices) || (self.shares_server[call] && devices.start > 0) {
+            return Rc::new([]);
+        }
+
+        let first = equivalent_first(self.calls.costs.cluster, devices);
+        let devices = first..first + devices.len();
+        let mut cache = self.layouts.borrow_mut();
+        let layouts = cache.entry((call, devices.clone())).or_insert_with(|| {
+            let valid = layouts(self.calls, &self.calls.all()[call], &devices).into_iter();
+            let mut rated = Vec::from_iter(valid.filter_map(|layout| (self.rating)(call, Mesh { first, layout })));
+            rated.sort_by(|a, b| a.0.total_cmp(&b.0));
+            rated.into_iter().map(|(_, layout)| layout).collect()
+        });
+        layouts.clone()
+    }
+
+    /// A call's best rated mesh on some devices.
+    pub fn best(&self, call: usize, devices: &Range<usize>) -> Option<Mesh> {
+        Some(Mesh { first: devices.start, layout: *self.layouts(call, devices).first()? })
+    }
+
+    /// A call's mesh on some devices whose sharding is nearest to that of `like`; of several, the best rated.
+    pub fn nearest(&self, call: usize, devices: &Range<usize>, like: &Layout) -> Option<Mesh> {
+        let distance = |l: &&Layout| (l.tp.abs_diff(like.tp), l.pp.abs_diff(like.pp), l.ep.abs_diff(like.ep));
+        Some(Mesh { first: devices.start, layout: *self.layouts(call, devices).iter().min_by_key(distance)? })
+    }
+
+    /// A call's best rated mesh on each range that has been listed so far, in no order.
+    pub fn listed(&self, call: usize) -> Vec<Mesh> {
+        let cache = self.layouts.borrow();
+        let of_call = cache.iter().filter(|((other, _), _)| *other == call);
+        of_call.filter_map(|((_, devices), all)| Some(Mesh { first: devices.start, layout: *all.first()? })).collect()
+    }
+
+    /// The plan in which every model call has the given mesh, if all have one.
+    pub fn plan(&self, mesh: impl Fn(usize) -> Option<Mesh>) -> Option<Vec<Mesh>> {
+        let mut plan = vec![Mesh::default(); self.calls.all().len()];
+        for &call in &self.model_calls {
+            plan[call] = mesh(call)?;
+        }
+        Some(self.settings.reconciled(plan))
+    }
+
+    /// The plans that run all calls on the first `count` devices, sharded alike as far as they can be. The plan with the best
+    /// layout of `leader` comes first.
+    pub fn symmetric(&self, leader: usize, count: usize) -> impl Iterator<Item = Vec<Mesh>> {
+        let layouts = self.layouts(leader, &(0..count));
+        (0..layouts.len()).filter_map(move |index| {
+            let layout = layouts[index];
+            let led = Mesh { first: 0, layout };
+            self.plan(|call| if call == leader { Some(led) } else { self.nearest(call, &(0..count), &layout) })
+        })
+    }
+
+    /// Whether a call may get these devices. A range across machines begins or ends with one, unless there are few devices.
+    fn contains(&self, devices: &Range<usize>) -> bool {
+        let machine = self.calls.costs.cluster.devices;
+        let is_aligned = devices.start.is_multiple_of(machine) || devices.end.is_multiple_of(machine);
+        devices.end <= self.ranks()
+            && self.counts.binary_search(&devices.len()).is_ok()
+            && (is_aligned || self.ranks() <= FEW || devices.start % machine + devices.len() <= machine)
+    }
+}
+
+/// The lowest first rank at which a range of this length has the same links.
+pub fn equivalent_first(cluster: &Cluster, devices: &Range<usize>) -> usize {
+    match devices.start % cluster.devices {
+        offset if offset + devices.len() <= cluster.devices => 0,
+        offset if cluster.is_one_domain(devices) => offset,
+        _ => devices.start % cluster.domain(),
+    }
+}
+
+/// Lower bound on the bytes that a call needs on a device: with all savings, and no other model beside it.
+pub fn least_memory(calls: &Calls, call: usize, layout: &Layout) -> u64 {
+    let workload = &calls.costs.workload;
+    let call = &calls.all()[call];
+    let Some(model) = call.model else {
+        return 0;
+    };
+
+    let role = if call.trains() { Role::Trained } else { Role::Read };
+    // A replica decodes with all its weights.
+    let zero = if matches!(call.work, Work::Generate(_)) { 0 } else { 3 };
+    let resident = memory::static_memory(workload, model, &Layout { zero, ..*layout }, role);
+    let activations = |micro| {
+        let layout = Layout { recompute: true, micro, ..*layout };
+        memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call))
+    };
+    resident.weights.saturating_add(resident.gradients).saturating_add(activations(None).min(activations(Some(1))))
+}
+
+/// The numbers of devices that a call may get: a part of a machine, or whole machines, or on a small cluster halves of them.
+fn counts(cluster: &Cluster) -> Vec<usize> {
+    // Of many, only numbers with three significant bits, and what they leave.
+    let parts = |total: usize| {
+        let is_round = |n: usize| n == 0 || n >> n.trailing_zeros() < 8;
+        (1..=total).filter(move |n| total <= FEW || is_round(*n) || is_round(total - n))
+    };
+
+    let mut counts = BTreeSet::from_iter(parts(cluster.devices));
+    counts.extend(parts(cluster.nodes).map(|nodes| nodes * cluster.devices));
+    if cluster.ranks() <= FEW {
+        counts.extend(1..cluster.ranks());
+    } else if 2 * cluster.nodes < FEW && cluster.devices.is_multiple_of(2) {
+        counts.extend((1..2 * cluster.nodes).map(|halves| halves * cluster.devices / 2));
+    }
+    counts.into_iter().collect()
+}
+
+/// The valid layouts of a call on some devices, with the usual settings.
+fn layouts(calls: &Calls, call: &Call, devices: &Range<usize>) -> Vec<Layout> {
     let workload = &calls.costs.workload;
     let cluster = calls.costs.cluster;
-    let graph = workload.graph;
-    let shape = &workload.shapes[model.0 as usize];
-    let (Work::Generate(batch) | Work::Score(batch, _) | Work::Train(batch, ..)) = call.longest else {
+    let (Some(model), Work::Generate(batch) | Work::Score(batch, _) | Work::Train(batch, ..)) =
+        (call.model, call.longest)
+    else {
         return vec![];
     };
 
+    let shape = &workload.shapes[model.0 as usize];
+    let count = devices.len();
     let samples = matches!(call.work, Work::Generate(_));
-    let doublings = |first: usize| std::iter::successors(Some(first), |n| n.checked_mul(2));
-    let is_long = |cp: &usize| !samples && batch.prompt + batch.response >= *cp as f64 * CONTEXT_TOKENS;
-    let cps: Vec<usize> = doublings(1).take_while(|cp| *cp == 1 || is_long(cp)).collect();
+    let is_exhaustive = cluster.ranks() <= FEW && !cluster.device.is_host();
+    let stays_in_machine = |tp: usize| devices.clone().step_by(tp).all(|i| i % cluster.devices + tp <= cluster.devices);
+    let is_long = |cp: usize| batch.prompt + batch.response >= cp as f64 * CONTEXT_TOKENS;
 
     let mut layouts = vec![];
-    for tp in divisors(count).filter(|tp| *tp <= cluster.devices && shape.shares_heads(*tp as u64)) {
+    for tp in divisors(count).filter(|tp| stays_in_machine(*tp) && shape.shares_heads(*tp as u64)) {
         for pp in divisors(count / tp).filter(|pp| *pp as u64 <= shape.layers) {
             let dp = count / tp / pp;
-            let max_ep = if samples { tp } else { MAX_EP.min(tp * dp) };
-            let eps = doublings(tp).take_while(|ep| *ep <= max_ep).filter(|ep| *ep > 1 && shape.experts > 0);
-            for (ep, &cp) in [1].into_iter().chain(eps).flat_map(|ep| cps.iter().map(move |cp| (ep, cp))) {
-                let layout = Layout {
-                    ep,
-                    cp,
-                    sp: tp > 1 && !samples,
-                    // Training with replicas starts from ZeRO-1, except with LoRA, whose adapters ZeRO does not shard.
-                    zero: u8::from(call.trains() && dp > 1 && graph.model(model).lora.is_none()),
-                    ..Layout::of(dp, tp, pp)
-                };
-                let divides = dp.is_multiple_of(cp) && (tp * dp).is_multiple_of(ep);
-                if divides
-                    && layout.batch_shards() as f64 <= batch.responses().max(1.0)
-                    && is_valid(calls, call, layout)
-                {
-                    layouts.push(layout);
-                }
+            let has_rows = |cp: &usize| (dp / cp) as f64 <= batch.responses().max(1.0);
+            let least_cp = divisors(dp).find(has_rows).filter(|_| !cluster.device.is_host());
+            let may_pay = |cp: usize| is_exhaustive || Some(cp) == least_cp || (cp.is_power_of_two() && is_long(cp));
+            let cps = Vec::from_iter(divisors(dp).filter(has_rows).filter(|cp| *cp == 1 || (!samples && may_pay(*cp))));
+
+            let divides_experts = |ep: usize| shape.experts > 0 && shape.experts.is_multiple_of(ep as u64);
+            let eps = divisors(if samples { tp } else { tp * dp }).take_while(|ep| *ep <= MAX_EP);
+            for ep in eps.filter(|ep| *ep == 1 || (divides_experts(*ep) && (is_exhaustive || *ep >= tp))) {
+                layouts.extend(cps.iter().map(|&cp| usual(calls, call, &Layout { ep, cp, ..Layout::of(dp, tp, pp) })));
             }
         }
     }
+    layouts.retain(|layout| is_valid(calls, call, *layout));
     layouts
+}
+
+/// The degrees of parallelism of `layout`, with the settings that a call has unless others pay.
+pub fn usual(calls: &Calls, call: &Call, layout: &Layout) -> Layout {
+    let Layout { dp, tp, pp, ep, cp, .. } = *layout;
+    // ZeRO does not shard LoRA adapters.
+    let has_lora = call.model.is_some_and(|model| calls.costs.workload.graph.model(model).lora.is_some());
+    Layout {
+        ep,
+        cp,
+        sp: tp > 1 && !matches!(call.work, Work::Generate(_)),
+        zero: u8::from(call.trains() && dp > 1 && !has_lora),
+        ..Layout::of(dp, tp, pp)
+    }
 }
 
 /// Whether the checks of a plan accept a layout for a call.
@@ -124,154 +236,6 @@ fn is_valid(calls: &Calls, call: &Call, layout: Layout) -> bool {
     diagnostics.iter().all(|d| d.level != Level::Error)
 }
 
-/// Lower bound on the bytes that a call needs on a device: with all savings, and no other model beside it.
-fn least_memory(calls: &Calls, (call, model): (&Call, ModelId), layout: &Layout) -> u64 {
-    let workload = &calls.costs.workload;
-    let mesh = Mesh { first: 0, layout: *layout };
-    let layout = Savings::MOST.of(workload, call, false, mesh).layout;
-    let role = if call.trains() { Role::Trained } else { Role::Read };
-    let resident = memory::static_memory(workload, model, &layout, role);
-    let activations = memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call));
-    (resident.weights + resident.gradients).saturating_add(activations)
-}
-
-/// The mesh with more rows at a time than by default: a GPU decodes all its responses together, or [`unsplit`].
-fn with_larger_batches(calls: &Calls, call: &Call, mesh: Mesh) -> Option<Mesh> {
-    let Work::Generate(batch) = call.work else {
-        // Only a loss that couples the whole minibatch gains from not being split.
-        let has_coupled_loss = calls.costs.workload.limits.extra_forwards > 0.0;
-        return if has_coupled_loss { unsplit(call, mesh) } else { None };
-    };
-
-    let responses = batch.largest_share(mesh.layout.dp).responses();
-    let layout =
-        Layout { decode: Some((responses.min(MAX_DECODE as f64) as usize).next_power_of_two()), ..mesh.layout };
-    let is_larger = responses > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();
-    is_larger.then_some(Mesh { layout, ..mesh })
-}
-
-/// The mesh with the whole minibatch as one micro-batch, which avoids the extra forward pass of a coupled loss.
-fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
-    let Work::Train(batch, ..) = call.work else {
-        return None;
-    };
-    let layout = Layout { micro: Some(batch.prompts.max(1.0) as usize), ..mesh.layout };
-    Some(Mesh { layout, ..mesh })
-}
-
-/// Candidate device ranges: aligned parts of a machine, and whole machines.
-fn ranges(cluster: &Cluster) -> Vec<Range<usize>> {
-    let Cluster { nodes, devices, .. } = *cluster;
-    let mut ranges = vec![];
-    for node in (0..nodes).filter(|n| nodes <= EXHAUSTIVE_NODES || *n < 2 || *n + 2 >= nodes) {
-        let first = node * devices;
-        for size in (0..).map(|i| 1 << i).take_while(|size| *size < devices) {
-            let starts = (0..devices).step_by(size).filter(|s| s + size <= devices);
-            ranges.extend(starts.map(|s| first + s..first + s + size));
-        }
-        ranges.push(first..first + devices);
-    }
-
-    for size in 2..=nodes {
-        for start in 0..=nodes - size {
-            let aligned = size.is_power_of_two() && start.is_multiple_of(size);
-            let is_at_an_end = start == 0 || start + size == nodes;
-            let is_round_size = size.is_multiple_of(nodes.div_ceil(2 * EXHAUSTIVE_NODES));
-            if nodes <= EXHAUSTIVE_NODES || aligned || (is_at_an_end && is_round_size) {
-                ranges.push(start * devices..(start + size) * devices);
-            }
-        }
-    }
-    ranges
-}
-
 fn divisors(n: usize) -> impl Iterator<Item = usize> {
     (1..=n).filter(move |d| n.is_multiple_of(*d))
-}
-
-/// Memory savings of a plan. Each costs some time.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Savings {
-    /// Unsplit minibatches are split into micro-batches.
-    split: bool,
-    /// Activation checkpointing.
-    recompute: bool,
-    /// ZeRO stage of trained models: 2 also shards gradients, 3 also weights.
-    zero: u8,
-    /// Frozen models are offloaded between their calls.
-    frozen: bool,
-    /// Optimizer state is offloaded between updates.
-    optimizer: bool,
-    /// Scoring calls shard their weights by ZeRO-3.
-    scoring: bool,
-}
-
-impl Savings {
-    /// Everything at once.
-    pub const MOST: Savings =
-        Savings { split: true, recompute: true, zero: 3, frozen: true, optimizer: true, scoring: true };
-
-    /// Every choice, the simple ones first.
-    pub fn all() -> impl Iterator<Item = Savings> {
-        (0..32).flat_map(|flags| {
-            [1, 2, 3].map(|zero| Savings {
-                split: flags & 1 > 0,
-                recompute: flags & 2 > 0,
-                zero,
-                frozen: flags & 4 > 0,
-                optimizer: flags & 8 > 0,
-                scoring: flags & 16 > 0,
-            })
-        })
-    }
-
-    /// The meshes of all calls with these savings.
-    pub fn apply(self, calls: &Calls, meshes: &[Mesh]) -> Vec<Mesh> {
-        let step_calls = calls.all();
-        let frozen = |model| !step_calls.iter().any(|call| call.model == model && call.trains());
-        let with_savings = |(i, call): (usize, &Call)| {
-            let following = calls.following(i, meshes);
-            following.unwrap_or_else(|| self.of(&calls.costs.workload, call, frozen(call.model), meshes[i]))
-        };
-        let mut saved: Vec<Mesh> = step_calls.iter().enumerate().map(with_savings).collect();
-
-        // Sharding the weights that another call keeps whole would only add a copy.
-        for i in (0..step_calls.len()).filter(|i| self.scoring && matches!(step_calls[*i].work, Work::Score(..))) {
-            let keeps_whole = |(call, mesh): (&Call, &Mesh)| {
-                call.model == step_calls[i].model && !call.late && mesh.shards_like(&meshes[i])
-            };
-            if step_calls.iter().zip(&saved).any(keeps_whole) {
-                saved[i].layout.zero = meshes[i].layout.zero;
-            }
-        }
-        saved
-    }
-
-    /// A call's mesh with these savings; `frozen` says that nothing trains its model.
-    fn of(self, workload: &Workload, call: &Call, frozen: bool, mut mesh: Mesh) -> Mesh {
-        if self.split && unsplit(call, mesh) == Some(mesh) {
-            mesh.layout.micro = None;
-        }
-
-        let layout = &mut mesh.layout;
-        if call.trains() {
-            layout.recompute = self.recompute;
-            layout.zero = match layout.zero {
-                // Without replicas or with LoRA there is nothing to shard.
-                0 => 0,
-                stage => stage.max(self.zero),
-            };
-            layout.offload = self.optimizer.then_some(Offload::Optimizer);
-        } else if frozen {
-            layout.offload = self.frozen.then_some(Offload::Host);
-        }
-
-        // The base of a LoRA model is shared with its training, which keeps it whole.
-        let owns_weights = |model| !memory::has_frozen_base(workload, model);
-        if self.scoring && matches!(call.work, Work::Score(..)) && layout.dp > 1 && call.model.is_some_and(owns_weights)
-        {
-            layout.zero = 3;
-        }
-        mesh
-    }
 }
