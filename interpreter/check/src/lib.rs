@@ -13,6 +13,7 @@ mod preview;
 mod prompts;
 mod result_cache;
 mod reward_timing;
+mod row_lengths;
 mod rule;
 mod settings_advice;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use preview::{DataPreview, Preview};
 pub use prompts::{prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
+pub use row_lengths::{RowLengths, row_lengths};
 use rule::reward_trial::{Trial, TrialWorkers};
 use tokenizer_source::TokenizerSource;
 pub use tokenizer_source::read_template;

@@ -143,6 +143,11 @@ impl Row {
         place(self.number, self.line)
     }
 
+    /// The approximate size of a cell in bytes; 0 if the row lacks it.
+    pub fn cell_bytes(&self, source: &str) -> usize {
+        self.object.get(source).map_or(0, stream::size)
+    }
+
     /// The row's cells that Python rewards get without a declaration; D329 for an invalid image.
     pub fn for_rewards(&self, data: &Data) -> Result<Map<String, Json>> {
         self.reward_cells(data, Access::Read(None))
