@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <cstdlib>
+#include <cstring>
 #include <fstream>
 #include <map>
 #include <mutex>
@@ -22,10 +23,14 @@ size_t total() {
     return total;
 }
 
-// The bytes that other processes hold at this moment.
-size_t foreign() {
-    size_t bytes = 0;
-    if (const char *path = std::getenv("RLHF_GPU_FOREIGN")) std::ifstream(path) >> bytes;
+// The bytes that other processes hold at this moment. The file's last number serves for all further GPUs.
+size_t foreign(int device) {
+    const char *path = std::getenv("RLHF_GPU_FOREIGN");
+    if (!path) return 0;
+
+    std::ifstream file(path);
+    size_t bytes = 0, next = 0;
+    for (int gpu = 0; gpu <= number_on_machine(device) && file >> next; gpu++) bytes = next;
     return bytes;
 }
 
@@ -69,6 +74,13 @@ int count() {
     return count;
 }
 
+int number_on_machine(int device) {
+    const char *shown = std::getenv("CUDA_VISIBLE_DEVICES");
+    for (int i = 0; shown && i < device; i++)
+        if ((shown = std::strchr(shown, ','))) shown++;
+    return shown ? std::atoi(shown) : device;
+}
+
 bool is_idle() {
     static const bool idle = setting("RLHF_GPU_IDLE", 0);
     return idle;
@@ -76,7 +88,7 @@ bool is_idle() {
 
 Memory memory(int device) {
     std::lock_guard<std::mutex> held(book().lock);
-    const size_t taken = foreign() + (is_idle() ? book().most : book().used).at(device);
+    const size_t taken = foreign(device) + (is_idle() ? book().most : book().used).at(device);
     return {total() - std::min(taken, total()), total()};
 }
 
@@ -84,7 +96,7 @@ bool take(int device, const Stream *stream, const void *start, size_t bytes) {
     if (bytes == 0) return true;
     std::lock_guard<std::mutex> held(book().lock);
     size_t &used = book().used.at(device);
-    if (foreign() + used + bytes > total()) return false;
+    if (foreign(device) + used + bytes > total()) return false;
     used += bytes;
     book().most[device] = std::max(book().most[device], used);
     book().blocks[uintptr_t(start)] = {bytes, device};

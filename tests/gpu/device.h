@@ -20,6 +20,9 @@ size_t setting(const char *name, size_t otherwise);
 // GPUs of this process: `RLHF_GPU_COUNT`, or one, unless `CUDA_VISIBLE_DEVICES` lists fewer.
 int count();
 
+// The machine's number of a GPU, of which `CUDA_VISIBLE_DEVICES` may show some.
+int number_on_machine(int device);
+
 // Whether `RLHF_GPU_IDLE` is 1: kernels and large operators compute nothing and new memory is zeros that take no room, so that
 // the memory of a large model can be counted. What is free is then the least that ever was.
 bool is_idle();

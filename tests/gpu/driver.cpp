@@ -169,12 +169,8 @@ Result cuDeviceGetName(char *name, int length, int) {
     return SUCCESS;
 }
 
-// The machine's number of a GPU, of which `CUDA_VISIBLE_DEVICES` may show some.
 Result cuDeviceGetUuid_v2(char *uuid, int device) {
-    const char *shown = std::getenv("CUDA_VISIBLE_DEVICES");
-    for (int i = 0; shown && i < device; i++)
-        if ((shown = std::strchr(shown, ','))) shown++;
-    std::memset(uuid, shown ? std::atoi(shown) : device, 16);
+    std::memset(uuid, gpu::number_on_machine(device), 16);
     // Each network namespace, NCCL_HOSTID and fault of a link is a machine with GPUs of its own.
     const char *host = std::getenv("NCCL_HOSTID");
     std::error_code unknown;

@@ -22,6 +22,12 @@ int count() { return setting("RLHF_DRY_GPUS", 1); }
 size_t total_bytes() { return setting("RLHF_DRY_TOTAL_MIB", 81559) << 20; }
 size_t free_bytes() { return setting("RLHF_DRY_FREE_MIB", 81008) << 20; }
 
+// Another process holds half of each GPU whose digit is listed.
+bool is_busy(uintptr_t device) {
+    const char *busy = std::getenv("RLHF_DRY_BUSY");
+    return busy && std::strchr(busy, '0' + device);
+}
+
 template <class T, class Value> int answer(T *out, Value value) {
     *out = T(value);
     return SUCCESS;
@@ -73,15 +79,16 @@ int nvmlInit_v2() { return SUCCESS; }
 
 int nvmlDeviceGetHandleByUUID(const char *uuid, void **handle) {
     int length = 0;
-    std::sscanf(uuid, "GPU-%*8x-%*4x-%*4x-%*4x-%*12x%n", &length);
-    return length == 40 ? answer(handle, &current_context) : NVML_NOT_FOUND;
+    unsigned first_byte = 0;
+    std::sscanf(uuid, "GPU-%2x%*6x-%*4x-%*4x-%*4x-%*12x%n", &first_byte, &length);
+    return length == 40 ? answer(handle, uintptr_t(first_byte)) : NVML_NOT_FOUND;
 }
 
-int nvmlDeviceGetMemoryInfo(void *, uint64_t *memory) {
+int nvmlDeviceGetMemoryInfo(void *handle, uint64_t *memory) {
     if (!setting("RLHF_DRY_NVML", 1)) return NVML_NO_PERMISSION;
     memory[0] = total_bytes();
-    memory[1] = free_bytes();
-    memory[2] = total_bytes() - free_bytes();
+    memory[1] = is_busy(uintptr_t(handle) - 1) ? total_bytes() / 2 : free_bytes();
+    memory[2] = total_bytes() - memory[1];
     return SUCCESS;
 }
 
