@@ -194,7 +194,7 @@ pub struct Graph {
 /// launcher.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct Plan {
-    /// Number of ranks (processes). Without a plan or a layout, they are data parallel
+    /// Number of ranks (processes). Without a plan or a layout, they are data parallel unless that does not fit on their GPUs
     #[arg(long, value_name = "N", value_parser = ranks)]
     pub ranks: Option<usize>,
     /// Parallelism of every call: d4t2p1 is 4-way data, 2-way tensor and no pipeline parallelism
@@ -223,7 +223,7 @@ pub struct PlanFor {
     pub params: ParamsFiles,
     /// Cluster to plan for: NODESxGPUS:TYPE, such as 2x8:h100-80g, or 2x8:h100-80g@200gbps with each machine's network; a
     /// file such as cluster.toml, or cluster.json from `rlhf profile`; `local` for this machine; or `gpus` for this machine's GPUs
-    /// [default: the cluster that the plan or the program names, else `local`]
+    /// [default: the cluster that the plan or the program names, else the devices that `rlhf run` would take]
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
     /// Dtype of the models that declare none [default: that of the plan, else f32 on CPUs, bf16 on GPUs]
@@ -232,7 +232,7 @@ pub struct PlanFor {
     /// A plan to estimate instead of searching. `--ranks` alone sets the number of ranks on this machine
     #[command(flatten)]
     pub plan: Plan,
-    /// Assumed prompt length in tokens [default: measured on the first rows of the data]
+    /// Assumed prompt length in tokens [default: the data's mean, and for the memory of GPUs its longest row]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub prompt_tokens: Option<u32>,
     /// Assumed mean response length in tokens; lengths vary around it, up to the limit [default: all reach the program's limit]

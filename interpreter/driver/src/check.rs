@@ -12,11 +12,11 @@ use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::fix;
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::estimate::cluster::Cluster;
 
 use crate::error::has_errors;
-use crate::hardware::cluster;
-use crate::plan::{dtypes, placement, workload};
+use crate::plan::devices::Devices;
+use crate::plan::review::Review;
+use crate::plan::{dtypes, workload};
 use crate::servers::ServerCommand;
 use crate::{Program, Result, caller_terms, examples, guessed_secrets};
 
@@ -77,7 +77,7 @@ pub fn check(program: &Program, options: &CheckOptions) -> Result<CheckReport> {
 #[derive(Debug)]
 pub struct Checker {
     options: CheckOptions,
-    cluster: Option<Cluster>,
+    devices: Option<Devices>,
     session: Session,
     /// Hub ids whose download failed, with the reason. Later checks do not wait for them again.
     unreachable: BTreeMap<String, String>,
@@ -86,10 +86,10 @@ pub struct Checker {
 impl Checker {
     /// Makes a checker; fails for an invalid [`CheckOptions::on`].
     pub fn new(options: &CheckOptions) -> Result<Checker> {
-        let cluster = options.on.as_deref().map(|on| cluster::read(on, 1));
+        let devices = options.on.as_deref().map(|on| Devices::read(on, None));
         Ok(Checker {
             options: options.clone(),
-            cluster: cluster.transpose()?,
+            devices: devices.transpose()?,
             session: Session::new(workload::scripts(options.no_scripts)),
             unreachable: BTreeMap::new(),
         })
@@ -113,7 +113,7 @@ impl Checker {
         let mut servers = vec![];
         if let Some(graph) = &compiled.graph {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
-            diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));
+            diagnostics.extend(self.check_graph(graph, &program.folder, Some(program), &mut sources));
             diagnostics.extend(refusals);
             diagnostics.extend(guessed_secrets::check(graph, &sources));
             unchecked.append(&mut self.session.untried);
@@ -160,6 +160,17 @@ impl Checker {
     /// Runs the rules that read files on a compiled program, and adds the data excerpts that they quote to `sources`.
     #[doc(hidden)]
     pub fn check_files(&mut self, graph: &Graph, folder: &Path, sources: &mut Sources) -> Vec<Diagnostic> {
+        self.check_graph(graph, folder, None, sources)
+    }
+
+    /// [`Checker::check_files`]. With the graph's `program`, a lack of memory comes with the settings that fit.
+    fn check_graph(
+        &mut self,
+        graph: &Graph,
+        folder: &Path,
+        program: Option<&Program>,
+        sources: &mut Sources,
+    ) -> Vec<Diagnostic> {
         let CheckOptions { observer, .. } = &self.options;
         let scripts = workload::scripts(self.options.no_scripts);
         if self.options.announce_scripts && scripts == Scripts::Run {
@@ -174,7 +185,8 @@ impl Checker {
             diagnostics.extend(dtypes::check_effect(&graph, dtype));
             dtypes::declare(graph.to_mut(), dtype);
         }
-        let plan_diagnostics = placement::check(&graph, folder, sources, self.cluster.as_ref(), scripts);
+        let review = Review { graph: &graph, folder, program, scripts, observer };
+        let plan_diagnostics = rlhf_check::silence(review.findings(self.devices.as_ref()), sources);
 
         // A context overflow found for an actual prompt is more precise than one estimated from the mean length.
         let has_long_prompt = diagnostics.iter().any(|diagnostic| diagnostic.code == Code::ContextOverflow);

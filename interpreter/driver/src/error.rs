@@ -111,3 +111,8 @@ impl std::error::Error for Error {}
 pub fn has_errors(diagnostics: &[Diagnostic]) -> bool {
     diagnostics.iter().any(|d| d.level == Level::Error)
 }
+
+/// Gives a diagnostic the level of a warning.
+pub fn as_warning(diagnostic: Diagnostic) -> Diagnostic {
+    Diagnostic { level: Level::Warning, ..diagnostic }
+}

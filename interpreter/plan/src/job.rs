@@ -140,6 +140,21 @@ pub struct Job {
     /// The inputs on this machine, if several processes start the ranks. Ranks compare them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_inputs: Option<MachineInputs>,
+    /// The origin of `placement`, on GPUs. Runs that were stored without it never searched unasked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan_origin: Option<PlanOrigin>,
+}
+
+/// The part of a plan that the user has fixed. A resumed run may change the rest if the plan no longer fits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PlanOrigin {
+    /// A layout, a plan file or a `place` item.
+    Given,
+    /// Only the number of ranks.
+    GivenRanks,
+    /// Nothing.
+    Automatic,
 }
 
 fn nearest() -> Rounding {
@@ -447,6 +462,8 @@ pub enum Event {
     },
     /// The error that ends this rank may not occur on another device. It precedes that error.
     DeviceFault,
+    /// The error that ends this rank is a failed allocation. It precedes that error.
+    OutOfMemory,
     /// The result of an [`EvalJob`].
     Value {
         /// The value as nested lists.

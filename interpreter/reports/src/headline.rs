@@ -13,11 +13,16 @@ pub fn headline(forecast: &Forecast) -> String {
         Basis::Estimated => "estimated",
         Basis::Measured => "measured",
     };
-    format!("{} per iteration, {} busy{} ({basis})", time(forecast), percent(forecast.busy), memory.unwrap_or_default())
+    format!(
+        "{} per iteration, {} busy{} ({basis})",
+        iteration_time(forecast),
+        percent(forecast.busy),
+        memory.unwrap_or_default()
+    )
 }
 
 /// The time of an iteration: `19.8 s`, or `13.9 s to 29.7 s`.
-pub(crate) fn time(forecast: &Forecast) -> String {
+pub fn iteration_time(forecast: &Forecast) -> String {
     match forecast.range {
         Some(range) => format!("{} to {}", duration(range.low), duration(range.high)),
         None => duration(forecast.seconds),

@@ -39,7 +39,7 @@ pub use batch::batch_text;
 pub use comparison::comparison_page;
 pub use costs::{Cost, CostPoint, CostTable};
 pub use diagnostics::RunDiagnostic;
-pub use headline::{headline, network_note, notes};
+pub use headline::{headline, iteration_time, network_note, notes};
 pub use held_out::{Gain, HeldOut};
 pub use inputs::{Input, InputKind};
 pub use metrics::{Phase, summaries};

@@ -5,7 +5,7 @@ use rlhf_graph::display::number::{bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, RunnerUp};
 
 use crate::document::{self, section};
-use crate::headline::{headline, notes, time};
+use crate::headline::{headline, iteration_time, notes};
 use crate::iteration::Iteration;
 use crate::{calls, timeline};
 
@@ -62,7 +62,7 @@ fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {
         let memory = bytes_of(peak.total(), forecast.device_memory);
         (memory, "peak memory")
     });
-    let times = [(time(forecast), "per iteration"), (percent(forecast.busy), "busy")];
+    let times = [(iteration_time(forecast), "per iteration"), (percent(forecast.busy), "busy")];
     times.into_iter().chain(memory).collect()
 }
 

@@ -241,6 +241,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         device: DeviceType::Cpu,
         counted: vec![],
         pass_tokens: rlhf_plan::job::pass_tokens(),
+        plan_origin: None,
         recompute_above: None,
         reduced_sizes: None,
         scoring_tokens: None,

@@ -5,7 +5,6 @@ mod lists;
 use std::path::Path;
 
 use rlhf_base::secrets;
-use rlhf_driver::plan::allocation::Allocation;
 use rlhf_driver::plan::{dtypes, placement};
 use rlhf_driver::{Error, Program, Result};
 use rlhf_lang::diag::Level;
@@ -52,14 +51,8 @@ pub fn graph(args: &Graph) -> Result<u8> {
 
 /// Formats the instruction lists of all ranks.
 fn instruction_lists(args: &Graph, program: &Program, mut graph: graph::Graph, mut sources: Sources) -> Result<String> {
-    let (chosen, mut diagnostics) = placement::choose(
-        &args.plan.options(),
-        &Allocation::local(DeviceType::Cpu),
-        program,
-        &mut graph,
-        &mut sources,
-        &progress::verbose(),
-    )?;
+    let (chosen, mut diagnostics) =
+        placement::choose(&args.plan.options(), program, &mut graph, &mut sources, &progress::verbose())?;
     let shapes = placement::local_shapes(&graph, &program.folder);
     if let Some(placement) = &chosen {
         diagnostics.extend(placement.check(&graph, &shapes));

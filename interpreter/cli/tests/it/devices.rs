@@ -16,7 +16,7 @@ echo '{"event":"ready","iterations":3,"done":0}'
 echo '{"event":"done","iteration":3,"stopped":false,"peak_memory":1}'
 "#;
 
-type Variables<'a> = &'a [(&'a str, &'a str)];
+pub type Variables<'a> = &'a [(&'a str, &'a str)];
 
 const NO_GPU: (&str, &str) = ("RLHF_DRY_GPUS", "0");
 const OLD_DRIVER: (&str, &str) = ("RLHF_DRY_DRIVER", "12040");
@@ -25,10 +25,10 @@ const OFFLINE: (&str, &str) = ("PIP_NO_INDEX", "1");
 const SEARCH: (&str, &str) = ("LIBTORCH", "");
 
 /// A machine with one H100, unless variables say otherwise.
-struct Machine(Scene);
+pub struct Machine(pub Scene);
 
 impl Machine {
-    fn new() -> Machine {
+    pub fn new() -> Machine {
         let scene = Scene::scripted();
         scene.rank("cat > submitted; echo 7");
         std::fs::rename(scene.path("rank.sh"), scene.path("sbatch")).unwrap();
@@ -65,7 +65,14 @@ impl Machine {
     }
 
     /// Runs `rlhf WORDS`, expects an exit code, and returns all output without its line breaks.
-    fn rlhf(&self, words: &str, variables: Variables, code: i32) -> String {
+    pub fn rlhf(&self, words: &str, variables: Variables, code: i32) -> String {
+        let (actual, output) = self.try_rlhf(words, variables);
+        assert_eq!(actual, code, "{words} {variables:?}: {output}");
+        output
+    }
+
+    /// [`Machine::rlhf`] with any exit code.
+    pub fn try_rlhf(&self, words: &str, variables: Variables) -> (i32, String) {
         let url = |index: &str| format!("file://{}", self.0.path(index).display());
         let mut command = self.0.command(&Vec::from_iter(words.split_whitespace()));
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("PIP_")) {
@@ -82,34 +89,33 @@ impl Machine {
 
         let ran = ran(command.envs(variables.iter().copied()).output().unwrap());
         let output = format!("{} {}", ran.out, ran.err).replace('│', " ");
-        assert_eq!(ran.code, code, "{words} {variables:?}: {output}");
-        Vec::from_iter(output.split_whitespace()).join(" ")
+        (ran.code, Vec::from_iter(output.split_whitespace()).join(" "))
     }
 
     /// Makes a new run, which must succeed on this device.
-    fn run(&self, flags: &str, variables: Variables, device: &str) -> String {
+    pub fn run(&self, flags: &str, variables: Variables, device: &str) -> String {
         let _ = std::fs::remove_dir_all(self.0.path("run"));
         let output = self.rlhf(&format!("run sums.rlhf --out run {flags}"), variables, 0);
         assert_eq!(self.job("run")["device"], device, "{output}");
         output
     }
 
-    fn job(&self, run: &str) -> Value {
+    pub fn job(&self, run: &str) -> Value {
         serde_json::from_str(&self.0.read(&format!("{run}/job.json"))).unwrap()
     }
 
-    fn assert_rank_had(&self, part: &str) {
+    pub fn assert_rank_had(&self, part: &str) {
         assert!(self.0.read("environment").contains(part), "{part} is not in the rank's environment");
     }
 }
 
 #[track_caller]
-fn assert_contains(output: &str, part: &str) {
+pub fn assert_contains(output: &str, part: &str) {
     assert!(output.contains(part), "{part} is not in: {output}");
 }
 
 /// A script for `$ON_GPU` that reports an error.
-fn reports(code: &str, message: &str) -> String {
+pub fn reports(code: &str, message: &str) -> String {
     let error = rlhf_driver::Diagnostic::bare(code, message).help("check the links; `rank.log` has more");
     format!("echo '{}'; exit 1", serde_json::json!(rlhf_plan::job::Event::Diagnostic(error)))
 }
@@ -133,7 +139,9 @@ fn new_run_takes_the_gpu_and_says_so() {
         assert!(!output.contains("GPU") && !output.contains("CPU"), "{output}");
     }
     assert_contains(&machine.rlhf("run sums.rlhf", &[("RLHF_DEVICE", "gpu")], 2), "RLHF_DEVICE=gpu names no device");
-    assert_contains(&machine.rlhf("plan sums.rlhf", &[], 0), "`--on gpus` plans for this machine's NVIDIA H100");
+    assert_contains(&machine.rlhf("plan sums.rlhf", &[], 0), r#"gpus: 1, device: "h100-80g""#);
+    let on_cpu = machine.rlhf("plan sums.rlhf --ranks 2", &[], 0);
+    assert_contains(&on_cpu, "`--on gpus` plans for this machine's NVIDIA H100");
 }
 
 #[test]
@@ -144,8 +152,8 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
 
     for (flags, variable, reason) in [
         ("--ranks 2", ("RLHF_DRY_GPUS", "1"), "the plan has 2 ranks, and this machine has 1 GPU"),
-        ("", ("RLHF_DRY_FREE_MIB", "1"), "is available on the GPU: other processes hold"),
-        ("--plan auto", ("RLHF_DRY_FREE_MIB", "1"), "this run needs about"),
+        ("", ("RLHF_DRY_FREE_MIB", "1"), "other processes hold"),
+        ("--plan auto", ("RLHF_DRY_FREE_MIB", "1"), "does not fit on 1x1:h100-80g"),
         ("", ("RLHF_DRY_INIT_ERROR", "803"), "fails in cuInit with error 803"),
         ("", OLD_DRIVER, "needs driver 580 or newer, and this one supports only CUDA 12.4"),
         ("", ("ON_GPU", "echo uncorrectable ECC error >&2; exit 1"), "uncorrectable ECC error"),

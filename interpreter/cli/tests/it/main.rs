@@ -13,6 +13,7 @@ mod ranks;
 mod run;
 mod sweep;
 mod untrusted;
+mod verdict;
 mod watch;
 mod writing;
 mod wrong_data;

@@ -97,7 +97,7 @@ pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result
             }
         }
         DeviceType::Cuda => {
-            let gpus = gpus::all();
+            let gpus = gpus::by_preference();
             let cluster = gpus_alike(ranks, &gpus);
             match cached_profile(gpus.first().and_then(profiles::of_gpus), nodes)? {
                 Some(profile) => profile.measured(cluster),
@@ -124,7 +124,7 @@ pub fn closest_kind(gpus: &[Gpu]) -> DeviceSpec {
     kind.unwrap_or_else(|| DeviceSpec::named(nearest()).expect("a kind"))
 }
 
-/// Describes `ranks` GPUs like this machine's first.
+/// Describes `ranks` GPUs like the first of `gpus`.
 fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
     let mut device = closest_kind(gpus);
     if let Some(gpu) = gpus.first() {

@@ -1,11 +1,13 @@
 //! The GPUs of this machine, from one probe of NVIDIA's driver in a child process.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use rlhf_workers::process::environment::LIBRARY_PATH;
+use rlhf_workers::process::gpu::VISIBLE_DEVICES;
 use serde::Deserialize;
 
 use crate::launch::library_path;
@@ -15,6 +17,9 @@ const SCRIPT: &str = include_str!("probe_gpus.py");
 
 /// Time after which the probe is abandoned. The script ends itself a little later, unless it is stuck in the kernel.
 const TIMEOUT: Duration = Duration::from_secs(55);
+
+/// Bytes of an idle GPU that its driver may reserve.
+const RESERVED_BYTES: u64 = 3 << 29;
 
 static LAST_PROBE: Mutex<Option<Probe>> = Mutex::new(None);
 
@@ -33,12 +38,28 @@ pub struct Gpu {
     pub builds: Vec<String>,
     /// The builds that cannot use this GPU, each with the reason.
     pub obstacles: BTreeMap<String, String>,
+    /// Index among the GPUs that this process sees.
+    pub ordinal: usize,
+    /// Whether its memory is the host's, as on a GB10.
+    pub shares_host_memory: bool,
+}
+
+impl Gpu {
+    /// Bytes that other processes and the driver hold.
+    pub fn held(&self) -> u64 {
+        self.memory.saturating_sub(self.free)
+    }
+
+    /// Whether other processes hold next to none of its memory.
+    pub fn is_idle(&self) -> bool {
+        self.held() <= RESERVED_BYTES.min(self.memory / 2)
+    }
 }
 
 /// The driver's answer. A machine without GPUs has neither GPUs nor a failure.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Probe {
-    /// The visible GPUs, in the order in which ranks take them.
+    /// The visible GPUs, by ordinal.
     pub gpus: Vec<Gpu>,
     /// The reason why the GPUs could not be listed.
     pub failure: Option<String>,
@@ -57,6 +78,31 @@ pub fn forget() {
 /// Lists the GPUs visible to this process.
 pub fn all() -> Vec<Gpu> {
     probe().gpus
+}
+
+/// Lists the GPUs in the order in which a run takes them: by free memory, and idle ones of one size by ordinal.
+pub fn by_preference() -> Vec<Gpu> {
+    let mut gpus = all();
+    gpus.sort_by_key(|gpu| (gpu.builds.is_empty(), Reverse(if gpu.is_idle() { gpu.memory } else { gpu.free })));
+    gpus
+}
+
+/// Returns the `CUDA_VISIBLE_DEVICES` under which ranks take the `chosen` GPUs; `None` if they do so anyway. The other GPUs
+/// stay visible behind them, for rewards.
+pub fn visible_devices(chosen: &[Gpu]) -> Option<String> {
+    if chosen.iter().all(|gpu| gpu.ordinal < chosen.len()) {
+        return None;
+    }
+    let mut ordinals = Vec::from_iter(0..all().len());
+    ordinals.sort_by_key(|ordinal| chosen.iter().all(|gpu| gpu.ordinal != *ordinal));
+    Some(Vec::from_iter(ordinals.into_iter().map(id)).join(","))
+}
+
+/// Returns the name of a visible GPU in `CUDA_VISIBLE_DEVICES`: its number on the machine, or a UUID.
+pub fn id(ordinal: usize) -> String {
+    let listed = std::env::var(VISIBLE_DEVICES).ok();
+    let entry = listed.as_deref().and_then(|list| list.split(',').nth(ordinal));
+    entry.map_or(ordinal.to_string(), |entry| entry.trim().into())
 }
 
 /// Whether any GPU is older than the A100, such as a T4 or a V100.

@@ -77,6 +77,8 @@ class Gpu(NamedTuple):
     free: int
     builds: list[str]
     obstacles: dict[str, str]
+    ordinal: int
+    shares_host_memory: bool
 
 
 def choose_builds(cuda: Version, capability: Version, machine: str) -> tuple[list[str], dict[str, str]]:
@@ -126,7 +128,9 @@ class Driver:
         cuda = Version(version // 1000, version % 1000 // 10)
         capability = Version(self.attribute(device, CAPABILITY_MAJOR), self.attribute(device, CAPABILITY_MINOR))
         builds = choose_builds(cuda, capability, os.uname().machine)
-        return Gpu(name.value.decode(errors="replace"), capability, *self.memory(device), *builds)
+        is_integrated = bool(self.attribute(device, INTEGRATED))
+        product = name.value.decode(errors="replace")
+        return Gpu(product, capability, *self.memory(device), *builds, ordinal, is_integrated)
 
     def attribute(self, device: int, which: int) -> int:
         return self.number("cuDeviceGetAttribute", which, device)

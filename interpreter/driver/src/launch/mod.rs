@@ -14,6 +14,7 @@ mod single_rank;
 
 use std::path::{Path, PathBuf};
 
+use crate::hardware::gpus;
 use crate::{Error, Result};
 pub use blame::Blame;
 pub use inbox::{Inbox, Message, StopHandle};
@@ -33,13 +34,20 @@ pub struct Launcher {
     pub rank: PathBuf,
     /// Folders of its shared libraries.
     pub libraries: Vec<PathBuf>,
+    /// The ranks' `CUDA_VISIBLE_DEVICES`, if it differs from that of this process.
+    visible_devices: Option<String>,
 }
 
 impl Launcher {
     /// Finds a libtorch for the target, and `rlhf-rank` unless `executable` names it.
     pub fn find(executable: Option<&Path>, target: &Target) -> Result<Launcher> {
         let rank = executable.map_or_else(find_rank_executable, |path| Ok(path.into()))?;
-        Ok(Launcher { rank, libraries: Libtorch::find(target).map_err(Error::blame_device)?.libraries() })
+        let libraries = Libtorch::find(target).map_err(Error::blame_device)?.libraries();
+        let visible_devices = match target {
+            Target::Gpus(chosen) => gpus::visible_devices(chosen),
+            Target::Cpu | Target::RemoteGpus => None,
+        };
+        Ok(Launcher { rank, libraries, visible_devices })
     }
 
     /// Makes the error for a rank that could not be spawned.

@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 use rlhf_base::{disk, secrets, untrusted};
 use rlhf_plan::job::RankArgs;
 use rlhf_workers::process::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
+use rlhf_workers::process::gpu::VISIBLE_DEVICES;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 use super::{Inbox, Launcher, Message, process_groups, settings};
@@ -70,6 +71,7 @@ impl Launcher {
             .args(rank_args.into_iter().flat_map(RankArgs::words))
             .env(LIBRARY_PATH, library_path(&self.libraries))
             .env(USERS_LIBRARY_PATH, user_library_path)
+            .envs(self.visible_devices.iter().map(|devices| (VISIBLE_DEVICES, devices)))
             .env("OMP_NUM_THREADS", threads.to_string())
             // NGC's images set this to 1, which rounds the inputs of f32 matrix products to TF32.
             .env_remove("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE")

@@ -55,17 +55,17 @@ impl NamedCluster {
         NamedCluster::read(job.on.as_deref().filter(is_readable)?).ok()
     }
 
+    /// Whether a file describes the machines. A device's name only assumes a typical host.
+    pub fn is_file(&self) -> bool {
+        Path::new(&self.name).is_file()
+    }
+
     pub fn device(&self) -> DeviceType {
         if self.cluster.device.is_host() { DeviceType::Cpu } else { DeviceType::Cuda }
     }
 }
 
 impl Allocation {
-    /// One process on this machine.
-    pub fn local(device: DeviceType) -> Allocation {
-        Allocation { nodes: 1, devices: None, tasks: 1, device, on: None }
-    }
-
     /// The allocation of a job with one process per node. `--on` supplies the sizes that are not given, and must agree with the others.
     pub fn new(
         nodes: Option<usize>,

@@ -1,12 +1,17 @@
 //! [`plan()`]: searches for the fastest placement of a program's calls, or estimates a given one.
 
 pub mod allocation;
+pub(crate) mod data_profile;
+pub(crate) mod devices;
 pub mod dtypes;
-mod fingerprint;
+pub(crate) mod fingerprint;
 mod like;
 mod partial_rollouts;
 pub mod placement;
+pub(crate) mod remedies;
 pub mod replan;
+pub(crate) mod review;
+pub(crate) mod verdict;
 pub(crate) mod workload;
 
 use std::path::PathBuf;
@@ -15,8 +20,6 @@ use rlhf_hub::progress::{Observer, SharedObserver, Task};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::estimate::advice;
-use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::counts::{self, ExpectedCounts};
 use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
 use rlhf_plan::estimate::search::{SearchBudget, search};
@@ -25,20 +28,23 @@ use rlhf_plan::placement::Placement;
 use rlhf_reports::headline;
 
 use crate::error::has_errors;
-use crate::hardware::cluster;
+use crate::hardware::{cluster, gpus};
+use crate::run::requested_device;
 use crate::{Error, Program, Result};
+use data_profile::DataProfile;
+use devices::Devices;
 pub use placement::PlacementOptions;
-use workload::DataProfile;
+use verdict::{Constraint, Goal, Planner, Verdict};
 
 /// Options of [`plan()`]. The defaults are those of `rlhf plan`.
 #[derive(Clone, Debug, Default)]
 pub struct PlanOptions {
     /// The cluster: `2x8:h100-80g`, a file such as `cluster.toml`, `local` or `gpus`. By default the one that the plan or the
-    /// program names, else this machine.
+    /// program names, else this machine: its GPUs if a new run without flags would take them.
     pub on: Option<String>,
     /// A placement to estimate instead of searching; with `ranks` alone, the number of ranks on this machine.
     pub placement: PlacementOptions,
-    /// Tokens per prompt; by default the mean over the first rows of the data.
+    /// Tokens per prompt; by default the data's mean, and for the memory of GPUs its longest row.
     pub prompt_tokens: Option<u32>,
     /// Mean tokens per response, around which lengths vary up to the program's limit; by default all reach the limit.
     pub response_tokens: Option<u32>,
@@ -127,7 +133,8 @@ fn search_or_estimate(
         given = placement;
     }
     let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
-    let cluster = target_cluster(options, &graph, ranks)?;
+    let devices = target_devices(options, &graph, ranks)?;
+    let cluster = devices.largest();
 
     // The fingerprint must describe the program as written, so it is taken before the default dtype enters the graph.
     let fingerprint = fingerprint::line(&graph);
@@ -147,33 +154,31 @@ fn search_or_estimate(
     }
 
     let (shapes, configs) = workload::models(&graph, &program.folder, observer)?;
-    let data = DataProfile::with_options(&graph, &program.folder, options)?;
-    let calls = workload::calls(&graph, &shapes, &data, &cluster);
-    diagnostics.extend(workload::check_context_length(&calls));
+    let mut data = DataProfile::with_options(&graph, &program.folder, options)?;
+    if options.prompt_tokens.is_none() {
+        data = data.for_device(&cluster.device, &graph, &program.folder, observer);
+    }
+    let goal = Goal::Fastest { seed: options.seed };
+    let planner =
+        Planner { graph: &graph, shapes: &shapes, data: &data, program: Some(program), iterations: None, goal };
+    diagnostics.extend(workload::check_context_length(&planner.calls(cluster)));
 
     let is_given = given.is_some();
-    let (placement, forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
+    let verdict = if let Some(mut placement) = given {
         if requested.layout.is_some() {
             // A layout does not say how ranks map to nodes.
             placement.machine = cluster.devices;
         }
         diagnostics.extend(fail_on_errors(placement.check(&graph, &shapes))?);
-        let forecast = Forecast::new(&calls, &placement);
-        diagnostics.extend(fail_on_errors(advice::check(&calls, &placement, &forecast))?);
-        (placement, forecast, vec![], None)
+        planner.review(&devices, &Constraint::Fixed(placement))?
     } else {
-        // The program's own plan is a starting point of the search, if it has the cluster's size.
-        let program_place = program_place.filter(|place| place.cluster.devices() == cluster.ranks());
-        let starting_points = Vec::from_iter(program_place.and_then(|place| Placement::of(&graph, &place).ok()));
-        let budget = SearchBudget { seed: options.seed, ..SearchBudget::default() };
+        let own_plan = program_place.and_then(|place| Placement::of(&graph, &place).ok());
         let label = &format!("looking for the fastest plan on {cluster}");
         let _searching = observer.begin(Task::Wait { label });
-        let result =
-            search(&calls, &starting_points, &budget).map_err(|closest| advice::too_small(&calls, &closest))?;
-        diagnostics.extend(advice::unavoidable(&calls, &result));
-        let gap = Some(result.left).filter(|gap| gap.is_finite());
-        (result.placement, result.best, result.runners_up, gap)
+        planner.review(&devices, &Constraint::Free(Vec::from_iter(own_plan)))?
     };
+    let Verdict { placement, cluster, forecast, runners_up, optimality_gap, warnings } = verdict;
+    diagnostics.extend(warnings);
 
     // The advice needs the time of the program with another `stale:`: on the given placement, or else after a new
     // search.
@@ -186,7 +191,7 @@ fn search_or_estimate(
         Some(search(&calls, std::slice::from_ref(&placement), &budget).ok()?.best.seconds)
     }));
 
-    let counts = counts::of(&calls, &placement, &configs);
+    let counts = counts::of(&planner.calls(&cluster), &placement, &configs);
     let text = plan_file_text(&forecast, &fingerprint, dtype, device_dtype);
     Ok(Plan {
         text,
@@ -223,12 +228,12 @@ fn fail_on_errors(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
     Ok(diagnostics)
 }
 
-/// Returns the cluster of [`PlanOptions::on`], else the one that the plan names, else this machine.
-fn target_cluster(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) -> Result<Cluster> {
+/// Returns the devices of [`PlanOptions::on`], else those that the plan names, else this machine's.
+fn target_devices(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) -> Result<Devices> {
     let place = if options.placement.ranks.is_none() { graph.place.as_ref() } else { None };
-    let cluster = match (&options.on, place) {
-        (Some(on), _) => cluster::read(on, ranks.unwrap_or(1))?,
-        (None, Some(place)) => match cluster::named(&place.cluster) {
+    let devices = match (&options.on, place) {
+        (Some(on), _) => Devices::read(on, ranks)?,
+        (None, Some(place)) => Devices::described(match cluster::named(&place.cluster) {
             Ok(Some(cluster)) => cluster,
             Ok(None) => cluster::local(place.cluster.devices(), DeviceType::Cpu)?,
             Err(kind) => {
@@ -236,19 +241,26 @@ fn target_cluster(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) ->
                 unknown.level = Level::Error;
                 return Err(unknown.into());
             }
-        },
-        (None, None) => cluster::local(ranks.unwrap_or(1), DeviceType::Cpu)?,
+        }),
+        (None, None) if ranks.is_none() && takes_gpus(options)? => Devices::any_gpus()?,
+        (None, None) => Devices::read("local", ranks)?,
     };
 
-    match ranks.filter(|ranks| *ranks != cluster.ranks()) {
+    let available = devices.largest().ranks();
+    match ranks.filter(|ranks| *ranks != available) {
         Some(ranks) => Err(Error::usage(
             format!(
-                "the plan is for {ranks} devices, and `{}` has {}",
-                options.on.as_deref().unwrap_or("local"),
-                cluster.ranks()
+                "the plan is for {ranks} devices, and `{}` has {available}",
+                options.on.as_deref().unwrap_or("local")
             ),
             "`--on` must name as many devices as the plan has",
         )),
-        None => Ok(cluster),
+        None => Ok(devices),
     }
+}
+
+/// Whether a run without flags would try this machine's GPUs.
+fn takes_gpus(options: &PlanOptions) -> Result<bool> {
+    // Looking for a GPU starts a Python interpreter, possibly the project's own, which `no_scripts` forbids.
+    Ok(!options.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) && !gpus::all().is_empty())
 }

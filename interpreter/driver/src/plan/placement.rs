@@ -1,4 +1,4 @@
-//! Choice and checks of a run's placement: from `--plan`, `--layout` or `--ranks`, else the program's own, else one rank.
+//! The placement that the user gives: by `--plan`, `--layout` or `--ranks`, else the program's own, else one rank.
 
 use std::path::{Path, PathBuf};
 
@@ -7,30 +7,27 @@ use rlhf_check::Scripts;
 use rlhf_hub as hub;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::compile::Request;
-use rlhf_lang::diag::{Code, Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Graph;
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::{Sources, Span};
-use rlhf_plan::estimate::advice;
-use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
-use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::cluster::DeviceSpec;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
-use super::allocation::Allocation;
-use super::fingerprint;
-use super::like::KnownLengths;
-use super::workload::{self, DataProfile};
+use super::data_profile::DataProfile;
+use super::devices::Devices;
+use super::verdict::{Constraint, Goal, Planner};
+use super::{fingerprint, workload};
 use crate::error::has_errors;
-use crate::hardware::cluster;
-use crate::{Error, ErrorKind, Program, Result};
+use crate::{Error, Program, Result};
 
-/// Placement of a program's calls. By default the program's own `place` item counts; without one there is a single rank, or one
-/// per process of an external launcher.
+/// Placement of a program's calls. By default the program's own `place` item counts. Without one, a run on GPUs searches
+/// for a plan, and a run on the CPU has one rank; under an external launcher there is one rank per process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementOptions {
-    /// World size. Without a plan or a layout, the ranks are data parallel.
+    /// World size. Without a plan or a layout, the ranks are data parallel, unless that does not fit on their GPUs.
     pub ranks: Option<usize>,
     /// One layout for every call; `"d4t2p1".parse()` is dp 4, tp 2, pp 1.
     pub layout: Option<Layout>,
@@ -68,28 +65,26 @@ impl PlacementOptions {
 /// the models' shapes have not run yet.
 pub type PlacementChoice = (Option<Placement>, Vec<Diagnostic>);
 
-/// Chooses a run's placement: by a search for `--plan auto`, else as [`given`] does.
+/// Chooses a placement on this machine's CPU: by a search for `--plan auto`, else as [`given`] does.
 pub fn choose(
     options: &PlacementOptions,
-    allocation: &Allocation,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
     observer: &dyn Observer,
 ) -> Result<PlacementChoice> {
     if !options.is_auto() {
-        return given(options, Some(allocation.ranks()), program, graph, sources);
+        return given(options, None, program, graph, sources);
     }
     graph.place = None;
 
-    let cluster = allocation.cluster(options.ranks.unwrap_or(allocation.ranks()))?;
-    let shapes = match workload::models(graph, &program.folder, observer) {
-        Ok((shapes, _)) => shapes,
-        Err(error) if error.kind == ErrorKind::Failed => return Ok((None, error.diagnostics)),
-        Err(error) => return Err(error),
-    };
-    let data = DataProfile::for_run(graph, &program.folder, allocation, KnownLengths::default());
-    Ok((Some(workload::best_placement(&workload::calls(graph, &shapes, &data, &cluster))), vec![]))
+    let devices = Devices::read("local", options.ranks)?;
+    let (shapes, _) =
+        workload::models(graph, &program.folder, observer).map_err(|error| error.with_sources(sources))?;
+    let data = &DataProfile::of(graph, &program.folder, None, Scripts::Run);
+    let goal = Goal::Fastest { seed: 0 };
+    let planner = Planner { graph, shapes: &shapes, data, program: None, iterations: None, goal };
+    Ok((Some(planner.best(&devices, &Constraint::Free(vec![])).placement), vec![]))
 }
 
 /// Returns the placement that the options or the program give, and stores its `place` item in the graph, so that later
@@ -172,103 +167,6 @@ fn check_ranks(ranks: Option<usize>, planned: usize, subject: &str) -> Result<()
         )),
         _ => Ok(()),
     }
-}
-
-/// Checks a program's placement for `rlhf check`.
-///
-/// If the program has a `place` item, that plan is checked on the cluster `on`, or else on the cluster that it names.
-/// Its memory and speed are estimated only if the configurations of all models are on this machine. Without a `place`
-/// item, this checks whether any plan fits on `on`.
-pub fn check(
-    graph: &Graph,
-    folder: &Path,
-    sources: &Sources,
-    on: Option<&Cluster>,
-    scripts: Scripts,
-) -> Vec<Diagnostic> {
-    let diagnostics = match (&graph.place, on) {
-        (Some(place), _) => {
-            let span = place.cluster.span;
-            let planned = place.cluster.devices();
-            let named = cluster::named(&place.cluster);
-            let cluster = on.or(named.as_ref().ok().and_then(Option::as_ref));
-
-            let mut diagnostics = match Placement::of(graph, place) {
-                Ok(placement) => {
-                    let shapes = local_shapes(graph, folder);
-                    let mut diagnostics = placement.check(graph, &shapes);
-                    if shapes.is_empty() {
-                        diagnostics.extend(on.map(|on| unknown_shapes(graph, on)));
-                    } else if let Some(cluster) = cluster.filter(|c| c.ranks() == placement.ranks) {
-                        let cost = check_cost(graph, folder, &shapes, &placement, cluster, scripts);
-                        if !has_errors(&diagnostics) {
-                            diagnostics.extend(cost);
-                        }
-                    }
-                    diagnostics
-                }
-                Err(errors) => errors,
-            };
-
-            diagnostics.extend(match on {
-                None => named.err().map(|kind| unknown_device(kind, span)),
-                Some(on) if planned != on.ranks() => {
-                    let ranks = on.ranks();
-                    let message = format!("the plan is for {planned} devices, and {on} has {ranks}");
-                    let diagnostic = Diagnostic::warning(Code::NoSuchGpu, span, message);
-                    Some(diagnostic.help("`rlhf plan` with the same `--on` finds one for them"))
-                }
-                Some(_) => None,
-            });
-            diagnostics
-        }
-        (None, Some(cluster)) => check_feasible(graph, folder, cluster, scripts),
-        (None, None) => return vec![],
-    };
-    rlhf_check::silence(diagnostics, sources)
-}
-
-/// Reports problems that no plan can fix: the models do not fit, or the rewards are slow.
-fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) -> Vec<Diagnostic> {
-    let shapes = local_shapes(graph, folder);
-    if shapes.is_empty() {
-        return vec![unknown_shapes(graph, on)];
-    }
-
-    let data = DataProfile::of(graph, folder, None, scripts);
-    let calls = workload::calls(graph, &shapes, &data, on);
-    let mut diagnostics = workload::check_context_length(&calls);
-    match advice::quick_search(&calls) {
-        Ok(best) => diagnostics.extend(advice::unavoidable(&calls, &best)),
-        Err(closest) => diagnostics.push(advice::too_small(&calls, &closest)),
-    }
-    diagnostics
-}
-
-/// Makes the D315 warning that memory cannot be estimated, since a model's shape is unknown.
-fn unknown_shapes(graph: &Graph, on: &Cluster) -> Diagnostic {
-    let message =
-        format!("whether `{}` fits on {on} is unknown: a model's checkpoint is not on this machine", graph.name);
-    let mut diagnostic = Diagnostic::bare(Code::NoCheckpoint, message);
-    diagnostic.level = Level::Warning;
-    diagnostic.help("its config.json is enough")
-}
-
-/// Reports the plan's memory and performance problems.
-fn check_cost(
-    graph: &Graph,
-    folder: &Path,
-    shapes: &[ModelShape],
-    placement: &Placement,
-    cluster: &Cluster,
-    scripts: Scripts,
-) -> Vec<Diagnostic> {
-    let data = DataProfile::of(graph, folder, None, scripts);
-    let calls = workload::calls(graph, shapes, &data, cluster);
-    let mut diagnostics = workload::check_context_length(&calls);
-    let forecast = Forecast::new(&calls, placement);
-    diagnostics.extend(advice::check(&calls, placement, &forecast));
-    diagnostics
 }
 
 /// Makes the P206 hint for an unknown device kind, on which no plan can be estimated.

@@ -1,34 +1,31 @@
 //! `--plan auto` for a resumed run: a search with the lengths that the run has recorded.
 
-use std::path::PathBuf;
-
-use rlhf_checkpoint::files;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::display::number::{count, percent};
-use rlhf_lang::graph::Graph;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{PassLimits, Workload};
-use rlhf_plan::job::{Job, LENGTHS, METRICS, RESUME};
+use rlhf_plan::job::{LENGTHS, METRICS, RESUME};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::shape::ModelShape;
 
 use super::allocation::Allocation;
-use super::workload::{self, DataProfile};
-use super::{like, placement};
+use super::data_profile::reward_times_for_search;
+use super::devices::Devices;
+use super::like;
+use super::verdict::{Constraint, Planner};
 use crate::error::has_errors;
 use crate::run_dir::forecast_inputs::{self, ForecastInputs};
 use crate::run_dir::resume::StoredRun;
-use crate::{Result, RunDir, shell};
+use crate::{RunDir, shell};
 
 /// Minimum speed-up for which a run changes its plan. A new plan changes the rounding of sums.
 const MIN_GAIN: f64 = 0.05;
 
 /// The result of a search, compared with a run's plan.
-enum Verdict {
+enum Comparison {
     Keep,
     /// A plan, and the fraction of an iteration that it saves.
     Faster(Placement, f64),
@@ -38,20 +35,18 @@ enum Verdict {
     NoneFits,
 }
 
-/// Chooses the placement of a run that resumes on `ranks` ranks. Also returns the sentence that explains the choice.
-pub fn choose(
+/// Chooses the placement of a run that resumes on all of `devices`. Also returns the sentence that explains the choice.
+pub(crate) fn choose(
     earlier: &StoredRun,
-    graph: &Graph,
+    planner: &Planner,
     allocation: &Allocation,
-    ranks: usize,
+    devices: &Devices,
     observer: &dyn Observer,
-) -> Result<(Placement, String)> {
+) -> (Placement, String) {
     let job = &earlier.job;
-    let folder = &earlier.program.folder;
-    let shapes = match stored_shapes(job, graph) {
-        Some(shapes) => shapes,
-        None => workload::models(graph, folder, observer)?.0,
-    };
+    let Planner { graph, shapes, .. } = *planner;
+    let cluster = devices.largest();
+    let ranks = cluster.ranks();
 
     // A run whose lengths are unreadable still resumes. The returned sentence says which lengths were assumed.
     let recorded = like::read(&earlier.dir, observer).unwrap_or_default();
@@ -59,36 +54,33 @@ pub fn choose(
         Some(tokens) => format!("the run's responses of {tokens:.0} tokens on average"),
         None => format!("responses at their limit, since neither {LENGTHS} nor {METRICS} has readable lengths"),
     };
-    let data = DataProfile::for_run(graph, folder, allocation, recorded);
-    let cluster = allocation.cluster(ranks)?;
-    let calls = workload::calls(graph, &shapes, &data, &cluster);
+    let data = &planner.data.with_recorded(recorded);
+    let planner = Planner { data, ..*planner };
 
-    let is_valid = job.placement.is_for(graph) && !has_errors(&job.placement.check(graph, &shapes));
+    let is_valid = job.placement.is_for(graph) && !has_errors(&job.placement.check(graph, shapes));
     if !allocation.matches_stored(job, ranks) || !is_valid {
         let size = format!("{} on {}", count(ranks, "rank"), count(cluster.nodes, "node"));
-        return Ok((
-            workload::best_placement(&calls),
-            format!("the run takes a new plan for {size}, and for {lengths}"),
-        ));
+        let placement = planner.best(devices, &Constraint::Free(vec![])).placement;
+        return (placement, format!("the run takes a new plan for {size}, and for {lengths}"));
     }
 
-    Ok(match compare(&calls, &job.placement) {
-        Verdict::Keep => (
+    match compare(&planner.calls(cluster), &job.placement) {
+        Comparison::Keep => (
             job.placement.clone(),
             format!("the run keeps its plan: none was found to save {} with {lengths}", percent(MIN_GAIN)),
         ),
-        Verdict::Faster(placement, gain) => (
+        Comparison::Faster(placement, gain) => (
             placement,
             format!("the run takes a new plan, forecast to save {} of an iteration with {lengths}", percent(gain)),
         ),
-        Verdict::Smaller(placement) => {
+        Comparison::Smaller(placement) => {
             (placement, format!("the run takes a new plan, since its own does not fit into the memory of {cluster}"))
         }
-        Verdict::NoneFits => (
+        Comparison::NoneFits => (
             job.placement.clone(),
             format!("the search found no plan that fits into the memory of {cluster}, so the run tries its own"),
         ),
-    })
+    }
 }
 
 /// Returns the report's sentence on a faster plan for a run of several ranks, with the command that takes it.
@@ -98,11 +90,11 @@ pub fn advice(run: &RunDir) -> Option<String> {
     let tasks = inputs.tasks;
     let verdict = forecast_inputs::with_costs(run, inputs, &lengths, |Costs { workload, cluster }, placement| {
         // As in `choose`, the search may choose new pass sizes.
-        let rewards = &workload::reward_times_for_search(workload.graph, tasks, || workload.rewards.to_vec());
+        let rewards = &reward_times_for_search(workload.graph, tasks, || workload.rewards.to_vec());
         let workload = Workload { limits: PassLimits::of(workload.graph), rewards, ..workload };
         (placement.ranks > 1).then(|| compare(&Calls::new(Costs { workload, cluster }), placement))
     });
-    let Verdict::Faster(_, gain) = verdict.flatten()? else { return None };
+    let Comparison::Faster(_, gain) = verdict.flatten()? else { return None };
 
     let dir = shell::quoted(&run.path().display().to_string());
     let command = if run.path().join(RESUME).exists() {
@@ -117,22 +109,15 @@ pub fn advice(run: &RunDir) -> Option<String> {
 }
 
 /// Searches for a plan, starting from the run's `stored` one, and decides whether the result is worth a change.
-fn compare(calls: &Calls, stored: &Placement) -> Verdict {
+fn compare(calls: &Calls, stored: &Placement) -> Comparison {
     let Ok(result) = search(calls, std::slice::from_ref(stored), &SearchBudget::default()) else {
-        return Verdict::NoneFits;
+        return Comparison::NoneFits;
     };
     let forecast = Forecast::new(calls, stored);
     if forecast.peak().is_some_and(|peak| peak.total() > forecast.device_memory) {
-        return Verdict::Smaller(result.placement);
+        return Comparison::Smaller(result.placement);
     }
 
     let gain = 1.0 - result.best.seconds / forecast.seconds;
-    if gain >= MIN_GAIN { Verdict::Faster(result.placement, gain) } else { Verdict::Keep }
-}
-
-/// Reads the shapes of the checkpoints that a run began with, if they are all on this machine.
-fn stored_shapes(job: &Job, graph: &Graph) -> Option<Vec<ModelShape>> {
-    let has_config = |dir: &PathBuf| dir.join(files::CONFIG).is_file();
-    let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from).take_while(has_config));
-    placement::shapes(graph, &checkpoints, job.base.as_ref()).ok().filter(|shapes| shapes.len() == graph.models.len())
+    if gain >= MIN_GAIN { Comparison::Faster(result.placement, gain) } else { Comparison::Keep }
 }

@@ -1,4 +1,4 @@
-//! Inputs of the cost model: model shapes, sequence lengths and reward times.
+//! The shapes of a program's models, and the cost model of its calls.
 
 use std::path::Path;
 
@@ -8,25 +8,18 @@ use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::{Code, Diagnostic, NO_CODE};
-use rlhf_lang::graph::{AxisSize, Graph, Model, ModelKind};
+use rlhf_lang::graph::{Graph, Model, ModelKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
-use rlhf_plan::estimate::lengths::RolloutLengths;
-use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, RewardTime, Work, Workload};
-use rlhf_plan::placement::Placement;
+use rlhf_plan::estimate::work::{Batch, PassLimits, Work, Workload};
 use rlhf_plan::shape::{self, ModelShape};
 use rlhf_plan::tower::{PromptImages, TowerShape};
 
-use super::PlanOptions;
-use super::allocation::Allocation;
-use super::like::{self, KnownLengths};
+use super::data_profile::DataProfile;
 use crate::{Error, Result};
 
-/// Prompt length in tokens if the data does not give one.
-const DEFAULT_PROMPT_TOKENS: f64 = 128.0;
 /// Tokens of an image if neither the data nor `image_tokens:` gives them.
 const IMAGE_TOKENS: usize = 1024;
 
@@ -79,91 +72,6 @@ pub fn scripts(no_scripts: bool) -> Scripts {
     if no_scripts { Scripts::LeaveOut } else { Scripts::Run }
 }
 
-/// Workload statistics measured on a program's data.
-#[derive(Clone, Debug)]
-pub struct DataProfile {
-    /// Mean prompt and response lengths.
-    pub lengths: MeanLengths,
-    /// The lengths of a run's rollouts.
-    recorded: Vec<RolloutLengths>,
-    /// The time of each reward.
-    rewards: Vec<RewardTime>,
-}
-
-impl DataProfile {
-    /// Measures the first rows, unless the `prompt` length is given. Rewards without a cached timing run if `scripts` allows.
-    pub fn of(graph: &Graph, folder: &Path, prompt: Option<u32>, scripts: Scripts) -> DataProfile {
-        let measured = || rlhf_check::prompt_tokens(graph, folder);
-        DataProfile {
-            lengths: MeanLengths {
-                prompt: prompt.map(f64::from).or_else(measured).unwrap_or(DEFAULT_PROMPT_TOKENS),
-                response: None,
-            },
-            recorded: vec![],
-            rewards: rlhf_check::reward_seconds(graph, folder, scripts),
-        }
-    }
-
-    /// Builds the profile for `rlhf run --plan auto`. The lengths that a resumed run has `recorded` take precedence
-    /// over the data's.
-    pub(super) fn for_run(
-        graph: &Graph,
-        folder: &Path,
-        allocation: &Allocation,
-        recorded: KnownLengths,
-    ) -> DataProfile {
-        let prompt =
-            recorded.prompt.or_else(|| rlhf_check::prompt_tokens(graph, folder)).unwrap_or(DEFAULT_PROMPT_TOKENS);
-        let rewards = reward_times_for_search(graph, allocation.tasks, || {
-            rlhf_check::reward_seconds(graph, folder, Scripts::Run)
-        });
-        DataProfile {
-            lengths: MeanLengths { prompt, response: recorded.response },
-            recorded: recorded.rollouts,
-            rewards,
-        }
-    }
-
-    /// Measures like [`DataProfile::of`], but lengths in the options take precedence.
-    pub fn with_options(graph: &Graph, folder: &Path, options: &PlanOptions) -> Result<DataProfile> {
-        let limits = graph.rollouts.iter().map(|r| graph.axis(r.tokens).size);
-        let longest = limits.filter_map(|size| match size {
-            AxisSize::Ragged(n) => Some(n),
-            _ => None,
-        });
-        if let (Some(requested), Some(longest)) = (options.response_tokens, longest.max())
-            && requested as usize > longest
-        {
-            return Err(Error::usage(
-                format!("`--response-tokens {requested}`, and no response of `{}` has more than {longest}", graph.name),
-                "the limit is in the program: `[T: ..max]`",
-            ));
-        }
-
-        let scripts = scripts(options.no_scripts);
-        let run = options.like.as_deref().map(|run| like::read(run, &options.observer));
-        let run = run.transpose()?.unwrap_or_default();
-        let prompt = options.prompt_tokens.or(run.prompt.map(|mean| mean.ceil() as u32));
-
-        let mut data = DataProfile::of(graph, folder, prompt, scripts);
-        data.lengths.response = options.response_tokens.map(f64::from).or(run.response);
-        if options.response_tokens.is_none() {
-            data.recorded = run.rollouts;
-        }
-        if let Some(tokens) = options.prompt_tokens {
-            data.recorded.iter_mut().for_each(|rollout| rollout.prompts.fill(tokens));
-        }
-        Ok(data)
-    }
-}
-
-/// Searches for the fastest placement on a cluster.
-pub fn best_placement(calls: &Calls) -> Placement {
-    // If nothing fits, the run's memory check reports that for the fallback placement.
-    let fallback = |_| Placement::widest(calls.costs.workload.graph, calls.costs.cluster.ranks());
-    search(calls, &[], &SearchBudget::default()).map_or_else(fallback, |found| found.placement)
-}
-
 /// Reports M119 if the given or mean lengths exceed a model's context.
 pub fn check_context_length(calls: &Calls) -> Vec<Diagnostic> {
     let Workload { graph, shapes, .. } = calls.costs.workload;
@@ -193,6 +101,7 @@ pub fn calls<'g>(graph: &'g Graph, shapes: &'g [ModelShape], data: &'g DataProfi
         shapes,
         dtype: cluster.device.default_dtype(),
         lengths: data.lengths,
+        longest_prompts: data.longest_prompts(),
         recorded: &data.recorded,
         rewards: &data.rewards,
         limits: match std::env::var("RLHF_TEST_SIZES").as_deref() {
@@ -236,16 +145,4 @@ fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     let config = serde_json::from_str(&text).map_err(|e| invalid(e.to_string()))?;
     let config = shape::config(&config).map_err(invalid)?;
     Ok((ModelShape::of(&config).map_err(invalid)?, config))
-}
-
-/// Returns the rewards' times for the plan search of a run with `tasks` processes.
-///
-/// Each process searches by itself, and all must find the same plan. Measured times would differ between them, so
-/// `timed` is called only if there is one process; several use default times.
-pub(super) fn reward_times_for_search(
-    graph: &Graph,
-    tasks: usize,
-    timed: impl FnOnce() -> Vec<RewardTime>,
-) -> Vec<RewardTime> {
-    if tasks > 1 { vec![RewardTime::default(); graph.rewards.len()] } else { timed() }
 }

@@ -1,10 +1,12 @@
 //! The device of a new run. Without `--device` it tries the GPUs, and falls back to the CPU if it cannot start on them.
 
-use rlhf_lang::diag::{Code, Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number;
-use rlhf_plan::job::DeviceType;
+use rlhf_plan::job::{DeviceType, PlanOrigin};
 
 use super::Request;
+use super::placing::Placed;
+use crate::error::as_warning;
 use crate::hardware::gpus;
 use crate::{Error, Result};
 
@@ -99,10 +101,9 @@ pub fn check_all_reduce() -> Result<()> {
     }
 }
 
-/// Refuses more ranks than GPUs. Returns the status line of a run that has chosen the GPUs automatically.
-pub fn claim_gpus(ranks: usize) -> Result<String> {
-    let gpus = gpus::all();
-    let visible = gpus.len();
+/// Refuses more ranks than GPUs.
+pub fn check_gpu_count(ranks: usize) -> Result<()> {
+    let visible = gpus::all().len();
     if visible < ranks {
         return Err(Error::failed(
             format!(
@@ -114,27 +115,77 @@ pub fn claim_gpus(ranks: usize) -> Result<String> {
         )
         .blame_device());
     }
-
-    let of_visible = if ranks < visible { format!(" of {visible}") } else { String::new() };
-    let ranks_hint = if ranks == 1 && visible > 1 { format!("`--ranks {visible}` uses all, ") } else { String::new() };
-    Ok(format!("gpu   {ranks}{of_visible} × {}; {ranks_hint}`--device cpu` uses the CPU", gpus[0].name))
+    Ok(())
 }
 
-/// Makes the warning of a run that falls back to the CPU after `fault`. If it `has_launched` ranks on the GPUs, the
-/// help adds that their logs will be overwritten.
-pub fn fallback_warning(fault: &Diagnostic, has_launched: bool) -> Diagnostic {
-    let code = if fault.code.is_empty() { String::new() } else { format!(" ({})", fault.code) };
-    let message = format!("using the CPU, since the run cannot start on the GPU{code}: {}", fault.message);
+/// Returns the status line of a run that has chosen its device, or some of several GPUs.
+pub(super) fn gpu_line(choice: &DeviceChoice, placed: &Placed) -> Option<String> {
+    let name = &placed.gpus.first()?.name;
+    let all = gpus::all();
+    let taken = placed.gpus.len();
+    let has_chosen_device = *choice == DeviceChoice::TryGpus;
+    let has_chosen_count = placed.origin == Some(PlanOrigin::Automatic) && all.len() > 1;
+    let skips_gpus = gpus::visible_devices(&placed.gpus).is_some();
+    if !(has_chosen_device || has_chosen_count || skips_gpus) {
+        return None;
+    }
 
-    let advice = fault.help.as_deref().unwrap_or_default();
-    let help = if has_launched {
-        format!("{advice}\n`--device cuda` makes this an error, and keeps the ranks' logs, which this run overwrites")
-    } else {
-        format!("{advice}\n`--device cuda` makes this an error")
-    };
-    warning(message).help(help.trim_start())
+    let of_all = if taken < all.len() { format!(" of {}", all.len()) } else { String::new() };
+    let mut line = format!("gpu   {taken}{of_all} × {name}");
+    if skips_gpus {
+        line += &format!(" (GPU {})", Vec::from_iter(placed.gpus.iter().map(|gpu| gpus::id(gpu.ordinal))).join(", "));
+    }
+
+    let busy = all.iter().filter(|gpu| !gpu.is_idle() && !placed.gpus.contains(gpu)).count();
+    let remarks = [
+        (busy > 0).then(|| format!("other processes use {}", number::count(busy, "GPU"))),
+        (has_chosen_count && busy == 0 && taken < all.len()).then(|| format!("`--ranks {}` uses all", all.len())),
+        has_chosen_device.then(|| "`--device cpu` uses the CPU".into()),
+    ];
+    let remarks = Vec::from_iter(remarks.into_iter().flatten()).join(", ");
+    Some(if remarks.is_empty() { line } else { format!("{line}; {remarks}") })
+}
+
+/// The reason why a run that has tried the GPUs takes the CPU.
+#[derive(Clone)]
+pub enum CpuFallback {
+    /// No rank was launched.
+    Refused(Diagnostic),
+    /// The ranks have failed while they started.
+    Failed(Diagnostic),
+}
+
+impl CpuFallback {
+    /// The planner's error, if the run does not fit on the GPUs.
+    pub fn lack_of_memory(&self) -> Option<&Diagnostic> {
+        let CpuFallback::Refused(fault) = self else { return None };
+        matches!(fault.known_code()?, Code::OutOfMemory | Code::KvTooSmall | Code::OffloadOnPath).then_some(fault)
+    }
+
+    /// Makes the warning. A run that is too large for the GPUs is slow on the CPU, so its forecast `seconds` come first.
+    pub fn warning(&self, seconds: Option<f64>) -> Diagnostic {
+        let (fault, logs) = match self {
+            CpuFallback::Refused(fault) => (fault, ""),
+            CpuFallback::Failed(fault) => (fault, ", and keeps the ranks' logs, which this run overwrites"),
+        };
+        let seconds = self.lack_of_memory().and(seconds);
+        let time = seconds
+            .map_or(String::new(), |seconds| format!(" at an estimated {} per iteration", number::duration(seconds)));
+        let code = if fault.code.is_empty() { String::new() } else { format!(" ({})", fault.code) };
+        let message = format!("using the CPU{time}, since the run cannot start on the GPU{code}: {}", fault.message);
+
+        let advice = fault.help.as_deref().unwrap_or_default();
+        warning(message).help(format!("{advice}\n`--device cuda` makes this an error{logs}").trim_start())
+    }
+}
+
+/// Makes the warning of a run that takes one GPU, after `fault` has kept it from starting on `ranks` of them.
+pub fn one_gpu_warning(mut fault: Diagnostic, ranks: usize) -> Diagnostic {
+    fault.message = format!("using one GPU, since the run cannot start on {ranks}: {}", fault.message);
+    let advice = fault.help.take().unwrap_or_default();
+    as_warning(fault).help(format!("{advice}\n`--ranks {ranks} --device cuda` makes this an error").trim_start())
 }
 
 fn warning(message: String) -> Diagnostic {
-    Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::CpuFallback, message) }
+    as_warning(Diagnostic::bare(Code::CpuFallback, message))
 }

@@ -9,11 +9,14 @@ mod device;
 mod disk_space;
 mod event;
 mod heartbeat;
+mod host_memory;
 mod host_needs;
 mod keep;
 mod machine_inputs;
 mod models;
 mod options;
+mod placing;
+mod plan_line;
 mod prepare;
 mod publish;
 mod reporter;
@@ -33,7 +36,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 
 use crate::hardware::gpus;
-use crate::launch::{Inbox, LauncherEnv, StopHandle};
+use crate::launch::{Inbox, LauncherEnv, LocalRanks, StopHandle};
 use crate::plan::allocation::Allocation;
 use crate::program::Overrides;
 use crate::{Error, Program, Result};
@@ -54,7 +57,7 @@ const STACK_BYTES: usize = 8 << 20;
 
 /// Checks a program and starts training it, as `rlhf run` does. This **runs the program's reward code**.
 ///
-/// It returns after the check. Downloading weights, creating the run directory and launching the ranks happen in the
+/// It returns after the check. Placing the calls, downloading weights, creating the run directory and launching the ranks happen in the
 /// background. Under torchrun, SLURM or MPI, each process calls this and starts its share of the ranks.
 ///
 /// # Errors
@@ -172,13 +175,7 @@ impl PendingRun {
         }
         gpus::forget();
 
-        let request = Request {
-            origin,
-            options: options.clone(),
-            launched,
-            submitted: None,
-            template_time: rlhf_text::local_time(),
-        };
+        let request = Request { launched, ..Request::new(origin, options) };
         let validated = validate::validate(&request, &options.observer)?;
         Ok(PendingRun { request, validated })
     }
@@ -211,6 +208,8 @@ struct Request {
     submitted: Option<Allocation>,
     /// The time that chat templates read, unless the run has stored one.
     template_time: i64,
+    /// Whether this process repeats a launch that has just run out of GPU memory.
+    follows_out_of_memory: bool,
 }
 
 /// Source of a run's program.
@@ -221,6 +220,35 @@ pub enum Origin {
 }
 
 impl Request {
+    /// The request of a process that no launcher has started.
+    fn new(origin: Origin, options: &RunOptions) -> Request {
+        Request {
+            origin,
+            options: options.clone(),
+            launched: None,
+            submitted: None,
+            template_time: rlhf_text::local_time(),
+            follows_out_of_memory: false,
+        }
+    }
+
+    /// The ranks that this process starts, of `ranks` in all.
+    fn local_ranks(&self, ranks: usize) -> Result<LocalRanks> {
+        match self.options.only_rank {
+            Some(rank) => LocalRanks::only(rank, ranks),
+            None => LocalRanks::new(self.launched.as_ref(), Some(ranks)),
+        }
+    }
+
+    /// Counts the ranks on this machine, of `ranks` in all.
+    fn ranks_on_node(&self, ranks: usize) -> usize {
+        match (self.options.only_rank, &self.launched) {
+            (Some(_), _) => 1,
+            (None, Some(launched)) => ranks.div_ceil(launched.tasks) * launched.on_node,
+            (None, None) => ranks,
+        }
+    }
+
     /// Whether this process has rank 0, and so reports progress and writes the run's files.
     fn is_first(&self) -> bool {
         self.submitted.is_none() && self.launched.as_ref().is_none_or(|launched| launched.task == 0)

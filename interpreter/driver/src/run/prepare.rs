@@ -1,4 +1,4 @@
-//! Second stage of a launch: downloads weights, sizes memory, creates the run directory and writes the ranks' job.
+//! Second stage of a launch: places the calls, downloads weights, sizes memory, creates the run directory and writes the ranks' job.
 //!
 //! Throughout, `earlier` is the run that is being resumed, and `stored` is its job. Under an external launcher every
 //! process runs this stage, and the *first* process is the one with rank 0.
@@ -11,7 +11,8 @@ use rlhf_check::{Extent, Scripts, Session};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
-use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, Keep, PLAN, PROGRAM, RANKS, RESUME};
+use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, Keep, PLAN, PROGRAM, PlanOrigin, RANKS, RESUME};
+use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
@@ -19,18 +20,23 @@ use rlhf_plan::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_workers::python;
 use serde::Serialize;
 
-use super::device::{DeviceChoice, claim_gpus};
+use super::device::{self, DeviceChoice};
+use super::placing::{self, Placed, Placing};
 use super::publish::Publisher;
 use super::reporter::Reporter;
 use super::save_size::SaveSettings;
 use super::sizing::{self, Sizing};
 use super::supervise::Launch;
 use super::validate::Validated;
-use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, machine_inputs, models, trackers};
+use super::{
+    Request, RunOptions, RunSummary, changed_inputs, disk_space, host_memory, keep, machine_inputs, models, plan_line,
+    trackers,
+};
 use crate::error::has_errors;
 use crate::hardware::gpus;
 use crate::launch::{Launcher, Libtorch, LocalRanks, Target};
 use crate::plan::{dtypes, placement};
+use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
 use crate::run_dir::resume::StoredRun;
@@ -43,6 +49,7 @@ struct Resolved<'a> {
     graph: Graph,
     checkpoints: &'a [PathBuf],
     keep: Keep,
+    plan_origin: Option<PlanOrigin>,
 }
 
 /// Resolves the models and the data, checks that they fit, and writes everything that the ranks need.
@@ -50,32 +57,36 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let mut lock = validated.lock.take();
     let options = &request.options;
     let is_first = request.is_first();
-    let Validated { program, graph, placement, earlier, .. } = &validated;
-    check_iterations_left(options, earlier.as_ref())?;
-    reporter.summary.ranks = placement.ranks;
-    reporter.summary.only_rank = options.only_rank;
-
-    let stored = earlier.as_ref().map(|earlier| &earlier.job);
-    let keep = keep::requested(options, graph, stored)?;
+    check_iterations_left(options, validated.earlier.as_ref())?;
+    let keep = keep::requested(options, &validated.graph, validated.earlier.as_ref().map(|earlier| &earlier.job))?;
     if validated.choice == DeviceChoice::TryGpus {
         // Check `LIBTORCH` for the CPU first: if it is unusable there too, fail now rather than fall back to the CPU.
         Libtorch::named(&Target::Cpu)?;
     }
-    let (launcher, gpu_line) = reporter.blame_gpus(find_launcher(request, &validated))?;
 
-    let checkpoints = models::checkpoints(graph, &program.folder, stored, reporter)?;
-    let mut resolved = Resolved { graph: graph.clone(), checkpoints: &checkpoints, keep };
-    models::datasets(&mut resolved.graph, &program.folder, reporter)?;
+    // The plan depends on the rows.
+    let mut local_graph = validated.graph.clone();
+    models::datasets(&mut local_graph, &validated.program.folder, reporter)?;
+    let (placed, checkpoints) = place(request, &validated, reporter)?;
+    validated.placement.clone_from(&placed.placement);
+    let Validated { program, graph, placement, earlier, .. } = &validated;
+    let stored = earlier.as_ref().map(|earlier| &earlier.job);
+    reporter.summary.ranks = placement.ranks;
+    reporter.summary.only_rank = options.only_rank;
+
+    let (launcher, gpu_line) = reporter.blame_gpus(find_launcher(request, &validated, &placed))?;
+    let checkpoints = checkpoints.map_or_else(|| models::checkpoints(graph, &program.folder, stored, reporter), Ok)?;
+    let mut resolved = Resolved { graph: local_graph, checkpoints: &checkpoints, keep, plan_origin: placed.origin };
 
     let local = local_ranks(request, &validated)?;
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
     reporter.warn_once(check_placement(&validated, &shapes)?);
     reporter.warn_once(idle_devices(&validated, &local));
 
-    let cluster = sizing::cluster(request, &validated)?;
-    let (sizing, forecast, forecast_inputs) = sizing::choose(options, &validated, &shapes, &cluster, &local);
-    let plan_line = models::check_memory(&validated, &shapes, &forecast, &cluster.device, local.here(), sizing.threads);
-    let plan_line = reporter.blame_gpus(plan_line)?;
+    let cluster = placing::cluster(request, &validated)?;
+    let (sizing, forecast, forecast_inputs) = sizing::choose(options, &validated, &placed, &shapes, &cluster, &local);
+    host_memory::check(&validated, &forecast, &cluster.device, local.here(), sizing.threads)?;
+    reporter.warn_of_fallback(Some(forecast.seconds));
 
     let publisher = if is_first { Publisher::requested(options, graph)? } else { None };
     let out = directory(request, &validated)?;
@@ -95,7 +106,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     if is_first {
         lock.iter().try_for_each(DirectoryLock::check)?;
         make_room(&out, &job, earlier.as_ref(), &shapes, reporter)?;
-        reporter.notices(validated.notices.clone());
+        reporter.notices(validated.notices.iter().chain(&placed.notices).cloned());
         reporter.notices(options.without_effect(&job));
 
         let summary = &mut reporter.summary;
@@ -112,7 +123,10 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     if let Some(line) = gpu_line {
         reporter.note(line);
     }
-    reporter.note(plan_line);
+    reporter.note(plan_line::plan(&job, &placed, &shapes, &forecast, local.here()));
+    if job.device == DeviceType::Cuda {
+        reporter.note(plan_line::time(&placed, &forecast));
+    }
     announce(options, reporter, &job, stored, &forecast, &local);
 
     write_json(&out, &job_file, &job)?;
@@ -121,30 +135,59 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
             "the key for this run's secrets cannot be stored, so only `--continue` resumes it; set RLHF_CACHE",
         );
     }
-    Ok(Launch { launcher, local, job, job_path: out.join(job_file), manifest, inputs, lock, publisher })
+
+    if placed.one_gpu_suffices {
+        reporter.gpu_attempt.get_or_insert_default().one_gpu_suffices = true;
+    }
+    let memory_record = placed.origin.and_then(|_| FailedPlan::new(graph, placement, &forecast));
+    Ok(Launch { launcher, local, job, job_path: out.join(job_file), manifest, inputs, lock, publisher, memory_record })
 }
 
-/// Finds the executable and the libtorch of the ranks. Also returns the status line of a run that has taken the GPUs by itself.
-fn find_launcher(request: &Request, validated: &Validated) -> Result<(Launcher, Option<String>)> {
-    let Validated { placement, choice, .. } = validated;
-    let on_node = match (request.options.only_rank, &request.launched) {
-        (Some(_), _) => 1,
-        (None, Some(launched)) => placement.ranks.div_ceil(launched.tasks) * launched.on_node,
-        (None, None) => placement.ranks,
-    };
+/// Places the calls. A new run needs only its models' configurations for that, so a refusal precedes the download of weights.
+/// Otherwise this resolves the checkpoints, and returns them too.
+fn place(request: &Request, run: &Validated, reporter: &mut Reporter) -> Result<(Placed, Option<Vec<PathBuf>>)> {
+    let folder = &run.program.folder;
+    let stored = run.earlier.as_ref().map(|earlier| &earlier.job);
+    let mut checkpoints = None;
+    let mut shapes = if stored.is_none() { placement::local_shapes(&run.graph, folder) } else { vec![] };
+    if shapes.is_empty() {
+        let resolved = checkpoints.insert(models::checkpoints(&run.graph, folder, stored, reporter)?);
+        shapes = placement::shapes(&run.graph, resolved, folder)?;
+    }
 
-    let gpu_line = if *choice == DeviceChoice::TryGpus { Some(claim_gpus(on_node)?) } else { None };
-    let target = Target::local(choice.device(), on_node);
-    Ok((Launcher::find(request.options.rank_executable.as_deref(), &target)?, gpu_line))
+    // The cost model trusts that the models can be sharded as placed.
+    let findings = run.placement.check(&run.graph, &shapes);
+    if has_errors(&findings) && !request.options.placement.is_auto() {
+        return Err(rlhf_check::silence(findings, &run.sources).into());
+    }
+
+    let placed = Placing { request, run, shapes: &shapes, observer: reporter }.place();
+    let placed = reporter.blame_gpus(placed)?;
+    reporter.warn_once(placed.warnings.clone());
+    Ok((placed, checkpoints))
+}
+
+/// Finds the executable and the libtorch of the ranks. Also returns the status line of a run that has chosen its GPUs.
+fn find_launcher(request: &Request, validated: &Validated, placed: &Placed) -> Result<(Launcher, Option<String>)> {
+    let choice = &validated.choice;
+    if *choice == DeviceChoice::TryGpus {
+        device::check_gpu_count(request.ranks_on_node(placed.placement.ranks))?;
+    }
+
+    let target = match choice.device() {
+        DeviceType::Cpu => Target::Cpu,
+        DeviceType::Cuda => Target::Gpus(placed.gpus.clone()),
+    };
+    let launcher = Launcher::find(request.options.rank_executable.as_deref(), &target)?;
+    Ok((launcher, device::gpu_line(choice, placed)))
 }
 
 /// Returns the ranks that this process starts.
 fn local_ranks(request: &Request, validated: &Validated) -> Result<LocalRanks> {
-    let ranks = validated.placement.ranks;
-    let local = match request.options.only_rank {
-        Some(rank) => check_peers_can_be_fake(&validated.graph).and(LocalRanks::only(rank, ranks))?,
-        None => LocalRanks::new(request.launched.as_ref(), Some(ranks))?,
-    };
+    if request.options.only_rank.is_some() {
+        check_peers_can_be_fake(&validated.graph)?;
+    }
+    let local = request.local_ranks(validated.placement.ranks)?;
     local.check_oversubscription()?;
     Ok(local)
 }
@@ -197,6 +240,7 @@ fn assemble_job(
         no_save: options.saves_nothing(),
         only_rank: options.only_rank,
         keep: resolved.keep,
+        plan_origin: resolved.plan_origin,
         trackers: trackers::chosen(&options.track, stored),
         template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
         templates: models::templates(graph, &program.folder)?,
@@ -314,12 +358,17 @@ fn open_records(
         Manifest::create(job, &validated.program, &libraries, checkpoints)?
     };
 
-    if job.placement.ranks > 1 {
+    if has_notable_plan(job) {
         let dtype = dtypes::plan_line(job.dtype, dtypes::on(job.device));
         let plan = job.placement.source(&job.graph) + &dtype;
         disk::put(&out.join(PLAN), plan.as_bytes())?;
     }
     Ok(manifest)
+}
+
+/// Whether the plan is worth printing and saving: it has several ranks, or settings for its one GPU.
+fn has_notable_plan(job: &Job) -> bool {
+    job.placement.ranks > 1 || (job.device == DeviceType::Cuda && job.placement != Placement::single(&job.graph))
 }
 
 /// Reports the status lines between the plan and the first iteration. `stored` is the job of a resumed run.
@@ -340,12 +389,12 @@ fn announce(
             "      chosen by estimates; `rlhf profile{flag}` with the same program measures its models for a better choice"
         ));
     }
-    if options.placement.is_auto()
+    if (options.placement.is_auto() || job.device == DeviceType::Cuda)
         && let Some(network) = rlhf_reports::network_note(forecast)
     {
         reporter.note(network);
     }
-    if ranks > 1 {
+    if has_notable_plan(job) {
         reporter.note(job.placement.source(graph).trim_end());
     }
 

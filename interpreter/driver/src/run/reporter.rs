@@ -12,6 +12,7 @@ use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job;
 
+use super::device::CpuFallback;
 use super::{Event, Request, RunSummary};
 use crate::Result;
 use crate::run_dir::diagnostics::DiagnosticLog;
@@ -39,9 +40,11 @@ pub struct Reporter<'a> {
     pub gpu_attempt: Option<GpuAttempt>,
     /// Warnings already sent during an abandoned attempt on the GPUs, which are not sent again.
     pub known_warnings: Vec<Diagnostic>,
+    /// The fallback that has led to this launch, until its warning is sent.
+    pub fallback: Option<CpuFallback>,
 }
 
-/// A launch on the GPUs that may still fall back to the CPU.
+/// A launch on the GPUs that may still fall back to a smaller plan, to one GPU or to the CPU.
 #[derive(Default)]
 pub struct GpuAttempt {
     /// The error that ended the attempt. The caller gets a warning of the fallback instead.
@@ -50,6 +53,8 @@ pub struct GpuAttempt {
     pub warnings: Vec<Diagnostic>,
     /// Whether a rank has sent [`job::Event::DeviceFault`].
     pub rank_blames_device: bool,
+    /// Whether the planner has chosen several GPUs, though one has enough memory.
+    pub one_gpu_suffices: bool,
 }
 
 impl GpuAttempt {
@@ -79,6 +84,7 @@ impl<'a> Reporter<'a> {
             reward_warnings: BTreeSet::new(),
             gpu_attempt: None,
             known_warnings: vec![],
+            fallback: None,
         }
     }
 
@@ -110,6 +116,13 @@ impl<'a> Reporter<'a> {
     pub fn warn_once(&mut self, warnings: Vec<Diagnostic>) {
         if self.request.is_first() {
             warnings.into_iter().for_each(|diagnostic| self.diagnostic(diagnostic));
+        }
+    }
+
+    /// Sends the warning of a fallback to the CPU, if one is due. `seconds` is the forecast of an iteration there.
+    pub fn warn_of_fallback(&mut self, seconds: Option<f64>) {
+        if let Some(fallback) = self.fallback.take() {
+            self.diagnostic(fallback.warning(seconds));
         }
     }
 

@@ -1,5 +1,5 @@
 //! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled. A run that
-//! has taken the GPUs by itself, and cannot start on them, is launched again on the CPU.
+//! has taken the GPUs by itself, and cannot start on them, is launched again: with a smaller plan, on one GPU, or on the CPU.
 
 use std::path::Path;
 use std::sync::mpsc::Sender;
@@ -8,14 +8,15 @@ use std::time::Duration;
 use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_lang::diag::Code;
 
-use super::device::{self, DeviceChoice};
+use super::device::{self, CpuFallback, DeviceChoice};
 use super::reporter::{GpuAttempt, Reporter};
 use super::supervise::Failure;
 use super::validate::{Validated, validate};
 use super::{Event, Origin, Request, RunSummary, Status, prepare};
+use crate::error::as_warning;
 use crate::hardware::gpus;
 use crate::launch::{Blame, Inbox};
-use crate::run_dir::resume;
+use crate::run_dir::{failed_plan, resume};
 use crate::{DeviceType, Error, ErrorKind, Result, RunDir};
 
 /// Pause of a multi-process run before it reads its directory again: rank 0 may be finishing a save until then.
@@ -32,7 +33,8 @@ pub(super) fn run(
     let max_restarts = request.options.restarts;
     let mut restarts = 0;
     let mut known_warnings = vec![];
-    let mut fallback = validated.as_ref().and_then(|validated| validated.choice.warning());
+    let mut device_warnings = Vec::from_iter(validated.as_ref().and_then(|validated| validated.choice.warning()));
+    let mut fallback: Option<CpuFallback> = None;
 
     loop {
         let mut reporter = Reporter::new(&request, events);
@@ -57,36 +59,52 @@ pub(super) fn run(
         reporter.known_warnings = std::mem::take(&mut known_warnings);
         reporter.warn_once(std::mem::take(&mut attempt.warnings));
         reporter.notices(attempt.choice.notice());
-        // Starting over deletes the stored diagnostics, so the fallback warning is reported again.
-        if let (Some(warning), None) = (&fallback, &attempt.earlier) {
-            reporter.diagnostic(warning.clone());
+        // Starting over deletes the stored diagnostics, so the warnings about the device are reported again.
+        if attempt.earlier.is_none() {
+            reporter.warn_once(device_warnings.clone());
+            reporter.fallback.clone_from(&fallback);
         }
 
         // `outcome` is an error if no ranks were started. Otherwise it holds their failure, if they had one.
         let launch = prepare::prepare(&request, attempt, &mut reporter);
+        let launch = launch.map_err(|error| with_fallback_reason(error, &mut reporter));
+        let known_failure = failed_plan::stamp(&reporter.summary.dir);
         let outcome = launch.and_then(|launch| launch.supervise(&mut reporter, inbox, &policy));
         gpus::forget();
 
-        // The run chose the GPUs by itself, and could not start on them: go round again on the CPU.
-        if let Some(GpuAttempt { failure: Some(failure), warnings, .. }) = reporter.gpu_attempt.take() {
+        // The run chose the GPUs by itself, and could not start on them: go round again.
+        if let Some(GpuAttempt { failure: Some(failure), warnings, one_gpu_suffices, .. }) = reporter.gpu_attempt.take()
+        {
             // The failure may be a download of libtorch that Ctrl-C has ended, which is no reason to fall back.
             if inbox.is_stopping || inbox.receive(Duration::ZERO).is_some() {
                 return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
             }
 
-            let has_launched = outcome.is_ok();
-            let warning = fallback.insert(device::fallback_warning(&failure, has_launched));
-            known_warnings = warnings;
-
             // Ranks that were launched have left a directory without a save, in which the run begins again.
-            let dir = reporter.summary.dir;
+            let RunSummary { dir, ranks, .. } = reporter.summary;
+            let is_out_of_memory = failed_plan::stamp(&dir) != known_failure;
+            let has_launched = outcome.is_ok();
             if has_launched {
                 request.options.out = Some(dir);
                 request.options.continues = true;
             }
-            request.options.device = Some(DeviceType::Cpu);
+
+            if is_out_of_memory && !request.follows_out_of_memory {
+                device_warnings.push(as_warning(failure));
+                request.follows_out_of_memory = true;
+            } else if one_gpu_suffices {
+                device_warnings.push(device::one_gpu_warning(failure, ranks));
+                request.options.placement.ranks = Some(1);
+            } else {
+                fallback =
+                    Some(if has_launched { CpuFallback::Failed(failure) } else { CpuFallback::Refused(failure) });
+                request.options.device = Some(DeviceType::Cpu);
+            }
+
+            known_warnings = warnings;
             let mut reporter = Reporter::new(&request, events);
-            validated = validate(&request, &reporter).inspect_err(|_| reporter.diagnostic(warning.clone()))?;
+            reporter.fallback.clone_from(&fallback);
+            validated = validate(&request, &reporter).inspect_err(|_| reporter.warn_of_fallback(None))?;
             continue;
         }
 
@@ -121,6 +139,8 @@ pub(super) fn run(
         restarts += 1;
         reporter.notice(format!("restart {restarts} of at most {max_restarts}"));
         let summary = reporter.summary;
+        // The rank that ran out of memory may be another machine's, so every process goes by the record.
+        request.follows_out_of_memory = failed_plan::stamp(&summary.dir) != known_failure;
 
         // Without a save the device would be chosen anew, and a GPU that has just failed would give way to the CPU.
         request.options.device = Some(device);
@@ -136,6 +156,20 @@ pub(super) fn run(
         }
         validated = validate(&request, &Reporter::new(&request, events))?;
     }
+}
+
+/// Completes the error of a launch that was to replace one on the GPUs. If neither has the memory, the GPUs' error is the one
+/// with useful advice.
+fn with_fallback_reason(error: Error, reporter: &mut Reporter) -> Error {
+    let on_gpus = reporter.fallback.as_ref().and_then(CpuFallback::lack_of_memory);
+    let on_cpu = error.diagnostics.iter().find(|diagnostic| diagnostic.code == Code::OutOfMemory);
+    let Some((on_gpus, on_cpu)) = on_gpus.zip(on_cpu) else {
+        reporter.warn_of_fallback(None);
+        return error;
+    };
+
+    let advice = on_gpus.help.as_deref().unwrap_or_default();
+    on_gpus.clone().help(format!("{advice}\non the CPU, {}", on_cpu.message)).into()
 }
 
 /// Tells the user that `--continue` has found nothing left to do.

@@ -1,6 +1,5 @@
 //! The sizes of a launch that follow from this machine's cores and free memory.
 
-use rlhf_check::Scripts;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::forecast::{Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::{Calls, Occupancy};
@@ -10,13 +9,12 @@ use rlhf_plan::memory_sizes::ReducedSizes;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
+use super::placing::Placed;
 use super::validate::Validated;
-use super::{Request, RunOptions, models};
-use crate::Result;
+use super::{RunOptions, host_memory};
 use crate::hardware::machine;
 use crate::launch::LocalRanks;
-use crate::plan::allocation::Allocation;
-use crate::plan::workload::{self, DataProfile};
+use crate::plan::workload;
 use crate::run_dir::forecast_inputs::ForecastInputs;
 
 /// The chosen sizes. They are copied to the fields of the same names in [`Job`](rlhf_plan::job::Job).
@@ -36,32 +34,24 @@ pub(super) struct Sizing {
     pub occupancy: Occupancy,
 }
 
-/// Describes the run's machines. With `--only-rank`, their number comes from the plan.
-pub(super) fn cluster(request: &Request, validated: &Validated) -> Result<Cluster> {
-    let Validated { placement, allocation, .. } = validated;
-    let ranks = placement.ranks;
-    match request.options.only_rank {
-        Some(_) => Allocation { nodes: ranks / placement.machine.clamp(1, ranks), ..allocation.clone() }.cluster(ranks),
-        None => allocation.cluster(ranks),
-    }
-}
-
 /// Chooses the sizes, and forecasts an iteration with them.
 pub(super) fn choose(
     options: &RunOptions,
     validated: &Validated,
+    placed: &Placed,
     shapes: &[ModelShape],
     cluster: &Cluster,
     local: &LocalRanks,
 ) -> (Sizing, Forecast, ForecastInputs) {
-    let Validated { program, graph, placement, choice, earlier, .. } = validated;
+    let Validated { graph, placement, choice, earlier, .. } = validated;
     let device = choice.device();
-    let free = models::free_bytes_per_rank(device, local.on_node);
-    // A run does not wait for its rewards to be timed.
-    let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
+    let free = match device {
+        DeviceType::Cpu => host_memory::free_per_rank(local.on_node),
+        DeviceType::Cuda => placed.gpu_memory,
+    };
     let mut available = cluster.clone();
     available.device.memory = free.unwrap_or(cluster.device.memory);
-    let calls = workload::calls(graph, shapes, &data, &available);
+    let calls = workload::calls(graph, shapes, &placed.data, &available);
 
     // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
     let has_same_meshes = |stored: &Placement| stored.ranks == placement.ranks && stored.calls == placement.calls;
@@ -116,6 +106,6 @@ fn snapshot_memory(device: DeviceType, counted: &[u64], forecast: &Forecast, on_
         DeviceType::Cpu => counted.iter().max().copied(),
         DeviceType::Cuda => forecast.host.map(|host| host.offloaded / on_node.max(1) as u64),
     };
-    let free = models::free_bytes_per_rank(DeviceType::Cpu, on_node).unwrap_or(0);
+    let free = host_memory::free_per_rank(on_node).unwrap_or(0);
     free.saturating_sub(on_host.unwrap_or(0)) / 2
 }

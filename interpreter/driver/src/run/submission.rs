@@ -11,20 +11,17 @@ use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::{Code, Diagnostic, Level, NO_CODE};
 use rlhf_lang::graph::{Data, DataFormat, Graph, RewardSource, listed_paths};
 use rlhf_lang::source::Sources;
-use rlhf_plan::estimate::advice;
-use rlhf_plan::estimate::forecast::Forecast;
-use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::job::Keep;
 use rlhf_plan::shape::ModelShape;
 use rlhf_workers::process::UserCode;
 
+use super::placing::Placing;
 use super::save_size::SaveSettings;
 use super::validate::{Validated, validate};
 use super::{Origin, Request, RunOptions, disk_space, keep, models, prepare};
 use crate::error::has_errors;
 use crate::plan::allocation::Allocation;
-use crate::plan::placement;
-use crate::plan::workload::{self, DataProfile};
+use crate::plan::{placement, workload};
 use crate::run_dir::create;
 use crate::{Error, Result, examples};
 
@@ -51,13 +48,7 @@ pub fn check_job(
     allocation: &Allocation,
     submission: Submission,
 ) -> Result<JobCheck> {
-    let request = Request {
-        origin,
-        options: options.clone(),
-        launched: None,
-        submitted: Some(allocation.clone()),
-        template_time: rlhf_text::local_time(),
-    };
+    let request = Request { submitted: Some(allocation.clone()), ..Request::new(origin, options) };
     if submission == Submission::Direct
         && !options.continues
         && let Some(out) = &options.out
@@ -70,7 +61,7 @@ pub fn check_job(
         let warning = Diagnostic { level: Level::Warning, ..idle.help("a larger `steps=N` extends it") };
         return Ok(JobCheck { warnings: vec![warning], ..JobCheck::default() });
     };
-    let findings = check_validated(&run, options, submission).map_err(|error| error.with_sources(&run.sources))?;
+    let findings = check_validated(&request, &run, submission).map_err(|error| error.with_sources(&run.sources))?;
 
     let mut warnings = run.warnings;
     for finding in findings.into_iter().filter(|finding| finding.level != Level::Hint) {
@@ -120,7 +111,8 @@ pub(super) fn downgrade_to_warning(mut diagnostic: Diagnostic) -> Diagnostic {
 }
 
 /// Does the checks of `prepare` that need no device, and returns their warnings.
-fn check_validated(run: &Validated, options: &RunOptions, submission: Submission) -> Result<Vec<Diagnostic>> {
+fn check_validated(request: &Request, run: &Validated, submission: Submission) -> Result<Vec<Diagnostic>> {
+    let options = &request.options;
     let Validated { program, graph, earlier, .. } = run;
     prepare::check_iterations_left(options, earlier.as_ref())?;
     let keep = keep::requested(options, graph, earlier.as_ref().map(|earlier| &earlier.job))?;
@@ -136,9 +128,7 @@ fn check_validated(run: &Validated, options: &RunOptions, submission: Submission
         warnings.extend(prepare::check_placement(run, &shapes)?);
         warnings.extend(run.allocation.ranks_without_call(&run.placement));
     }
-    if run.allocation.on.is_some() && !shapes.is_empty() {
-        warnings.extend(check_memory(run, options, &shapes)?);
-    }
+    warnings.extend(Placing { request, run, shapes: &shapes, observer: &options.observer }.review()?);
 
     if submission == Submission::Direct {
         warnings.extend(run_code(run, options)?.into_iter().map(downgrade_to_warning));
@@ -154,22 +144,6 @@ fn unchecked_dataset(data: &Data, folder: &Path) -> Option<Diagnostic> {
         Diagnostic::warning(Code::UnreadableData, data.path_span, message)
             .help("`rlhf setup` with this program downloads a dataset of the hub")
     })
-}
-
-/// Refuses a plan that does not fit on the devices of `--on`, or with `--plan auto` a program for which none does.
-fn check_memory(run: &Validated, options: &RunOptions, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
-    let cluster = run.allocation.cluster(run.placement.ranks)?;
-    let data = DataProfile::of(&run.graph, &run.program.folder, None, Scripts::LeaveOut);
-    let calls = workload::calls(&run.graph, shapes, &data, &cluster);
-
-    let findings = if options.placement.is_auto() {
-        // A quick search comes first. The full one runs only if that finds no plan that fits.
-        let result = advice::quick_search(&calls).or_else(|_| search(&calls, &[], &SearchBudget::default()));
-        Vec::from_iter(result.err().map(|closest| advice::too_small(&calls, &closest)))
-    } else {
-        advice::check(&calls, &run.placement, &Forecast::new(&calls, &run.placement))
-    };
-    if has_errors(&findings) { Err(findings.into()) } else { Ok(rlhf_check::silence(findings, &run.sources)) }
 }
 
 /// Refuses a wrong `Example:`, and returns the findings of the rewards' trial on the first rows.

@@ -19,6 +19,7 @@ use super::shown_warnings::ShownWarnings;
 use super::trackers::Trackers;
 use crate::Result;
 use crate::launch::{Blame, Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
+use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::{Manifest, RunOutcome};
 use crate::run_dir::{inputs, resume};
@@ -40,6 +41,8 @@ pub struct Launch {
     /// Lock on the run directory, held until the launch is over.
     pub lock: Option<DirectoryLock>,
     pub publisher: Option<Publisher>,
+    /// The record that a launch on GPUs leaves if it runs out of memory.
+    pub memory_record: Option<FailedPlan>,
 }
 
 /// The end of a launch that has failed.
@@ -132,7 +135,7 @@ impl Launch {
         reporter.send(super::Event::Exited(Box::new(reporter.summary.clone())));
 
         if reporter.gpu_attempt.as_ref().is_some_and(|attempt| attempt.failure.is_some()) {
-            // The run will be launched again on the CPU. Tracking and uploading are left to that launch.
+            // The run will be launched again. Tracking and uploading are left to that launch.
             return Ok(cause.map(|cause| Failure { cause, blame }));
         }
 
@@ -155,6 +158,17 @@ impl Launch {
             trackers.finish(reporter, inbox);
         }
         Ok(cause.map(|cause| Failure { cause, blame }))
+    }
+
+    /// Writes the record at once, so that the processes of all machines find it when they restart.
+    fn record_out_of_memory(&self, reporter: &Reporter) {
+        let Some(record) = &self.memory_record else { return };
+        if let Err(error) = record.write(Path::new(&self.job.out)) {
+            reporter.notice(format!(
+                "the next launch may repeat this plan, since {} cannot be written: {error}",
+                self.job.out
+            ));
+        }
     }
 
     fn start_trackers(&self) -> Trackers {
@@ -194,6 +208,10 @@ impl Launch {
                     }
                     if let Some(publisher) = &self.publisher {
                         publisher.on_event(&event, reporter);
+                    }
+
+                    if let Event::OutOfMemory = *event {
+                        self.record_out_of_memory(reporter);
                     }
 
                     // The manifest is written again at the end, where a failure is reported.

@@ -1,4 +1,4 @@
-//! First stage of a launch: compiles the program, checks its files and chooses its placement. Downloads no weights.
+//! First stage of a launch: compiles the program, checks its files and reads its placement. Downloads no weights.
 
 use std::sync::Arc;
 
@@ -15,11 +15,12 @@ use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
 use super::device::{DeviceChoice, check_all_reduce};
+use super::placing::Placing;
 use super::upgrade::{BeforeUpgrade, unscored_notices};
 use super::{Origin, Request, RunOptions, keep, models, submission};
-use crate::error::has_errors;
+use crate::error::{as_warning, has_errors};
 use crate::plan::allocation::{Allocation, NamedCluster};
-use crate::plan::{dtypes, placement, replan, workload};
+use crate::plan::{dtypes, placement, workload};
 use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::lock::{self, DirectoryLock};
@@ -30,6 +31,7 @@ use crate::{Error, PlacementOptions, Program, Result, caller_terms, examples, sh
 pub struct Validated {
     pub program: Program,
     pub graph: Graph,
+    /// The given, the stored or the data-parallel placement, until `placing` has settled it.
     pub placement: Placement,
     pub allocation: Allocation,
     pub sources: Arc<Sources>,
@@ -167,14 +169,7 @@ pub fn preflight(
     options: &RunOptions,
     session: &mut Session,
 ) -> Result<(Vec<Diagnostic>, Arc<Sources>)> {
-    let request = Request {
-        origin: Origin::New(program.clone()),
-        options: options.clone(),
-        launched: None,
-        submitted: None,
-        template_time: rlhf_text::local_time(),
-    };
-
+    let request = Request::new(Origin::New(program.clone()), options);
     let folder = &program.folder;
     let observer = &options.observer;
     let run = check(&request, program.clone(), None, session, observer)?;
@@ -187,10 +182,16 @@ pub fn preflight(
         let shapes = placement::shapes(&run.graph, &checkpoints, folder)?;
         let mut errors = run.placement.check(&run.graph, &shapes);
         errors.retain(|diagnostic| diagnostic.level == Level::Error);
-        if errors.is_empty() { Ok(()) } else { Err(Error::from(errors)) }
+        if errors.is_empty() { Ok(shapes) } else { Err(Error::from(errors)) }
     });
-    checked.map_err(|error| error.with_sources(&run.sources))?;
-    Ok((run.warnings, run.sources))
+    let shapes = checked.map_err(|error| error.with_sources(&run.sources))?;
+
+    // A lack of memory is only a warning here, since the other runs of a sweep may fit.
+    let review = Placing { request: &request, run: &run, shapes: &shapes, observer }.review();
+    let findings = review.unwrap_or_else(|error| error.diagnostics).into_iter();
+    let mut warnings = run.warnings;
+    warnings.extend(findings.filter(|finding| finding.level != Level::Hint).map(as_warning));
+    Ok((warnings, run.sources))
 }
 
 /// Chooses the dtype of a new run's models that declare none.
@@ -236,7 +237,7 @@ fn allocate(request: &Request, stored: Option<&Job>) -> Result<(DeviceChoice, Al
     Ok((choice, allocation))
 }
 
-/// Compiles a program, checks its inputs, and chooses its device, dtype and placement. `earlier` is the run to resume.
+/// Compiles a program, checks its inputs, chooses its device and dtype, and reads its placement. `earlier` is the run to resume.
 fn check(
     request: &Request,
     program: Program,
@@ -261,12 +262,6 @@ fn check(
     }
 
     let dtype = dtype(options, device, earlier.as_ref())?;
-    // The dtype is written into the graph only if it differs from a default: the planner's or this machine's.
-    let declare_dtype = |graph: &mut Graph| {
-        if dtype != dtypes::planned_on(device) || dtype != dtypes::on(device) {
-            dtypes::declare(graph, dtype);
-        }
-    };
 
     let compiled = program.compile();
     let begins_here = earlier.is_none() && request.is_first();
@@ -290,10 +285,6 @@ fn check(
         }
 
         diagnostics.extend(options.dtype.and_then(|dtype| dtypes::check_effect(graph, dtype)));
-        // The search needs the dtype now. Otherwise it is declared later, since a plan's fingerprint excludes it.
-        if options.placement.is_auto() {
-            declare_dtype(graph);
-        }
 
         // A resumed run keeps the models that it began with.
         if earlier.is_none() {
@@ -308,33 +299,24 @@ fn check(
 
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),
-            // The search runs later on the job's nodes, which know their devices. This placement is only a stand-in.
-            _ if options.placement.is_auto() && request.submitted.is_some() => {
+            _ if options.placement.is_auto() => {
                 graph.place = None;
-                Some(Placement::widest(graph, options.placement.ranks.unwrap_or(allocation.ranks())))
-            }
-            Some(earlier) if options.placement.is_auto() && !has_errors(&diagnostics) => {
-                graph.place = None;
-                let ranks = options.placement.ranks.unwrap_or(allocation.resumed_ranks(&earlier.job));
-                allocation.restore_cluster(&earlier.job, ranks);
-                let chosen = replan::choose(earlier, graph, &allocation, ranks, observer);
-                let (chosen, reason) = chosen.map_err(|error| error.with_sources(&sources))?;
-                notices.push(reason);
-                Some(chosen)
+                let allocated = stored.map_or(allocation.ranks(), |job| allocation.resumed_ranks(job));
+                Some(Placement::widest(graph, options.placement.ranks.unwrap_or(allocated)))
             }
             _ => {
-                let (chosen, mut plan_diagnostics) =
-                    placement::choose(&options.placement, &allocation, &program, graph, &mut sources, observer)?;
-                // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
-                plan_diagnostics.retain(|diagnostic| {
-                    diagnostic.code != Code::NoCheckpoint
-                        || diagnostics.iter().all(|known| known.message != diagnostic.message)
-                });
+                let (chosen, plan_diagnostics) =
+                    placement::given(&options.placement, Some(allocation.ranks()), &program, graph, &mut sources)?;
                 diagnostics.extend(plan_diagnostics);
                 chosen
             }
         };
-        declare_dtype(graph);
+
+        // A plan's fingerprint excludes the dtype, so it is declared only now, and only if it differs from a default: the
+        // planner's or this machine's.
+        if dtype != dtypes::planned_on(device) || dtype != dtypes::on(device) {
+            dtypes::declare(graph, dtype);
+        }
 
         if request.submitted.is_some() {
             submission::excuse_absent_files(&mut diagnostics, graph, folder);

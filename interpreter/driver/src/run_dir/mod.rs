@@ -5,6 +5,7 @@ pub(crate) mod create;
 pub(crate) mod diagnostics;
 pub(crate) mod earlier_models;
 mod extension;
+pub(crate) mod failed_plan;
 pub(crate) mod forecast_inputs;
 pub(crate) mod inputs;
 pub(crate) mod lock;

@@ -29,27 +29,21 @@ const RELOADING: f64 = 0.05;
 /// The fraction of a device's need from which smaller adapters are worth proposing.
 const LARGE_ADAPTERS: f64 = 0.1;
 
-/// P201, P208, P209, P211, P213 and P216: the checks that need model shapes and devices. `forecast` is the placement's.
-pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
+/// P201 or P211 if a device has too little memory, or else P213 if a host has. `forecast` is the placement's.
+pub fn lack_of_memory(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Option<Diagnostic> {
     let advice = Advice::new(calls, placement, forecast);
-    let memory_errors = advice.out_of_memory();
-    if !memory_errors.is_empty() {
-        // Speed is irrelevant for a plan that does not fit.
-        return memory_errors;
-    }
-
-    let mut diagnostics = advice.idle_devices();
-    diagnostics.extend(advice.slow_reshardings());
-    diagnostics.extend(advice.slow_reloads());
-    diagnostics.extend(advice.host_memory());
-    diagnostics.extend(advice.slow_rewards());
-    diagnostics
+    advice.out_of_memory().or_else(|| advice.host_memory())
 }
 
-/// The findings that no plan can fix, given the best: a slow reward (P216), and too little host memory (P213).
-pub fn unavoidable(calls: &Calls, result: &SearchResult) -> Vec<Diagnostic> {
-    let advice = Advice::new(calls, &result.placement, &result.best);
-    advice.host_memory().into_iter().chain(advice.slow_rewards()).collect()
+/// P208, P209 and P213: the time that a given plan loses.
+pub fn lost_time(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
+    let advice = Advice::new(calls, placement, forecast);
+    [advice.idle_devices(), advice.slow_reshardings(), advice.slow_reloads()].concat()
+}
+
+/// P216: the rewards that devices wait for, which no plan can fix.
+pub fn slow_rewards(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
+    Advice::new(calls, placement, forecast).slow_rewards()
 }
 
 /// A [`search`] of some hundredths of a second, to learn whether any plan fits.
@@ -163,11 +157,9 @@ impl<'a> Advice<'a> {
     }
 
     /// P201 and P211: the fullest device, if it is too full.
-    fn out_of_memory(&self) -> Vec<Diagnostic> {
+    fn out_of_memory(&self) -> Option<Diagnostic> {
         let memory = self.forecast.device_memory;
-        let Some(usage) = self.forecast.peak().filter(|usage| usage.total() > memory) else {
-            return vec![];
-        };
+        let usage = self.forecast.peak().filter(|usage| usage.total() > memory)?;
 
         let name = &usage.largest;
         let mut calls = self.calls.all().iter();
@@ -190,7 +182,7 @@ impl<'a> Advice<'a> {
             };
             Diagnostic::error(Code::OutOfMemory, self.at(name, "on"), message).help(help)
         });
-        vec![diagnostic]
+        Some(diagnostic)
     }
 
     /// P211: the KV cache cannot hold one response.
@@ -201,7 +193,7 @@ impl<'a> Advice<'a> {
         };
 
         let name = &self.graph.dag.node(call.node).name;
-        let tokens = batch.prompt + batch.response;
+        let tokens = batch.prompt + self.calls.costs.workload.prompt_excess(call.node) + batch.response;
         let response_bytes = Decoding::of(self.calls, call, &mesh.layout, LogitsExchange::default())?.least() as f64;
         let resident = usage.total() - usage.activations;
         // Weights that do not fit by themselves are reported as P201.

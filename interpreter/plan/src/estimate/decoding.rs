@@ -64,8 +64,12 @@ impl Decoding {
             replica_batch.response.ceil() as usize,
             if is_partial { kv_cache::GPU_CHUNK_TOKENS } else { 0 },
         );
+        // One of the prompts may be the longest.
+        let longest_prompt = replica_batch.prompt + workload.prompt_excess(call.node);
+        let prompt_pages = groups.prompt_pages(replica_batch.prompt.ceil() as usize);
+        let further_pages = groups.prompt_pages(longest_prompt.ceil() as usize).saturating_sub(prompt_pages);
         let size = |prompts: usize, responses: usize| {
-            let pages = prompts.saturating_mul(groups.prompt_pages(replica_batch.prompt.ceil() as usize));
+            let pages = prompts.saturating_mul(prompt_pages).saturating_add(further_pages);
             CacheSize {
                 tokens: groups.capacity_of(pages.saturating_add(responses.saturating_mul(response_pages))),
                 sequences: prompts.saturating_add(responses),
@@ -79,7 +83,7 @@ impl Decoding {
             let replies = if with.is_some() { rows * replica_batch.response } else { 0.0 };
             (rows / replica_batch.group * replica_batch.prompt + replies)
                 .min(memory::GPU_PREFILL_TOKENS as f64)
-                .max(replica_batch.prompt)
+                .max(longest_prompt)
         };
 
         let step_rows = (rows as u64).div_ceil(if is_host { 1 } else { layout.pp as u64 });

@@ -10,6 +10,7 @@ mod decoding;
 pub mod forecast;
 pub mod host;
 pub mod lengths;
+pub mod longest_row;
 pub mod machine;
 pub mod memory;
 mod overhead;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::coupling::Coupling;
 use crate::estimate::lengths::RolloutLengths;
+use crate::estimate::longest_row::LongestPrompts;
 use crate::estimate::memory;
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
@@ -21,6 +22,8 @@ pub struct Workload<'g> {
     pub dtype: Dtype,
     /// Mean lengths of prompts and responses.
     pub lengths: MeanLengths,
+    /// The prompts for which memory is counted.
+    pub longest_prompts: LongestPrompts,
     /// The lengths of a run's rollouts. They replace the sample around the means for the rollouts of the same names.
     pub recorded: &'g [RolloutLengths],
     /// The time of each external reward, in the graph's order; 0 if unknown.

@@ -188,7 +188,8 @@ fn layouts(calls: &Calls, call: &Call, devices: &Range<usize>) -> Vec<Layout> {
     let samples = matches!(call.work, Work::Generate(_));
     let is_exhaustive = cluster.ranks() <= FEW && !cluster.device.is_host();
     let stays_in_machine = |tp: usize| devices.clone().step_by(tp).all(|i| i % cluster.devices + tp <= cluster.devices);
-    let is_long = |cp: usize| batch.prompt + batch.response >= cp as f64 * CONTEXT_TOKENS;
+    let longest_row = batch.prompt + calls.costs.workload.prompt_excess(call.node) + batch.response;
+    let is_long = |cp: usize| longest_row >= cp as f64 * CONTEXT_TOKENS;
 
     let mut layouts = vec![];
     for tp in divisors(count).filter(|tp| stays_in_machine(*tp) && shape.shares_heads(*tp as u64)) {

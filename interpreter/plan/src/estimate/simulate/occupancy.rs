@@ -298,6 +298,9 @@ impl Calls<'_> {
                 let is_charged = copy.owner == index || call.trains();
                 mesh.layout.offload = copy.mesh.layout.offload.filter(|_| is_charged);
             }
+
+            let longest_row = self.longest_row_bytes(call, &mesh.layout, || self.headroom(ranges, &need));
+            need.activations = need.activations.max(longest_row);
             if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host() {
                 let state = copy.map_or(0, |c| weights[c].offloaded.optimizer);
                 need.activations = need.activations.max(state.min(memory::OPTIMIZER_BUCKETS));
@@ -361,6 +364,13 @@ impl Calls<'_> {
         };
         let first_ranks = present.clone().map(|(copy, _)| copy.mesh.first.max(mesh.first));
         first_ranks.map(on_rank).max_by_key(Memory::total).unwrap_or_default()
+    }
+
+    /// Bytes that the fullest device has left for the activations of a call.
+    fn headroom(&self, ranges: &[RangeMemory], need: &CallMemory) -> u64 {
+        let usable = ((1.0 - GPU_RESERVE) * self.costs.cluster.device.memory as f64) as u64;
+        let resident = ranges.iter().map(|range| range.memory.total().saturating_add(range.overhead)).max();
+        usable.saturating_sub(resident.unwrap_or(0)).saturating_sub(need.reloaded.total())
     }
 
     /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.
