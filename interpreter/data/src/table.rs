@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::fs::File;
 use std::io::{BufWriter, Write};
+use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::conversation::implicit_columns;
 use crate::formats::object;
 use crate::images::{Access, ImageTotals};
 use crate::missing_columns::SeenColumns;
-use crate::{Account, ColumnNames, DataFile, Row, Sink, cell, data_error, for_rewards, media};
+use crate::{Account, ColumnNames, DataFile, Extent, Row, Sink, cell, data_error, for_rewards, media};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
@@ -171,6 +172,21 @@ impl Table {
             let (part, number) = self.part(*row).ok()?;
             media::check(part.data(), std::iter::once(&part.row(number).ok()?))
         })
+    }
+
+    /// A row's number in its file, for messages: ``row 7 of `mine.csv` ``. With a train/test split, this reads the files again.
+    pub fn place(&self, row: usize) -> Option<String> {
+        let (part, index) = self.part(row).ok()?;
+        let mut number = index + 1;
+        if part.skipped_rows > 0 {
+            let files = Vec::from_iter(self.parts.iter().map(|part| DataFile::clone(&part.part)));
+            let mut note_last = |rows: &[Row]| {
+                number = rows.last().map_or(number, |last| last.number);
+                ControlFlow::Continue(())
+            };
+            crate::stream(&files, Extent::First(row + 1), &mut note_last).ok()?;
+        }
+        Some(format!("row {number} of `{}`", part.data().path))
     }
 
     /// A row's file, and its index there.

@@ -82,6 +82,9 @@ fn run(path: &str, rank_args: &[String]) -> Result<()> {
     if outcome.as_ref().is_err_and(Fault::may_depend_on_device) {
         emit(Event::DeviceFault);
     }
+    if outcome.as_ref().is_err_and(Fault::is_out_of_memory) {
+        emit(Event::OutOfMemory);
+    }
     outcome
 }
 

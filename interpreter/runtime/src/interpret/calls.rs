@@ -3,14 +3,12 @@
 use std::time::Instant;
 
 use rlhf_base::progress;
-use rlhf_graph::display::number;
 use rlhf_graph::{Node, NodeId, NodeKind};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_plan::job::{Event, Job};
-use tch::Device;
+use rlhf_plan::job::Event;
 
 use super::Rank;
-use crate::fault::{Fault, FaultKind, Result, guarded};
+use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::{device, events, expr, rollout, train};
 
@@ -42,7 +40,7 @@ impl Rank<'_> {
             self.trainer.changes.end_call();
             tch::no_grad(|| frame.env.settle(&job.graph))
         })
-        .map_err(|fault| self.with_memory_forecast(id, fault).at(node.span))?;
+        .map_err(|fault| self.explain_out_of_memory(id, frame, fault).at(node.span))?;
 
         // Weight sync to an engine is reported apart from the call's time.
         if !is_local {
@@ -115,51 +113,6 @@ impl Rank<'_> {
                 .next_state(node, *state, *expr, frame)
                 .map_err(|fault| self.with_evidence(fault, *expr, frame)),
         }
-    }
-
-    /// Adds the plan's memory forecast and the remedies that apply to an out-of-memory failure.
-    fn with_memory_forecast(&self, id: NodeId, mut fault: Fault) -> Fault {
-        let FaultKind::OutOfMemory { detail } = &fault.kind else {
-            return fault;
-        };
-
-        let rank = self.setup.rank;
-        let call = &self.setup.job.graph.dag.node(id).name;
-        let forecast = self.setup.job.counted.get(rank).copied().unwrap_or(0);
-        let capacity = match self.setup.device {
-            Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, capacity)| capacity),
-            _ => None,
-        };
-
-        let of_capacity = capacity.map_or(String::new(), |capacity| format!(" of {}", number::bytes(capacity)));
-        fault.diagnostic.message = format!(
-            "`{call}` on rank {rank} ran out of memory; the plan expected {}{of_capacity}: {detail}",
-            number::bytes(forecast)
-        );
-        fault.help(format!(
-            "to use less memory, try {}; `rlhf plan` forecasts the effect",
-            self.memory_remedies(id).join(", ")
-        ))
-    }
-
-    /// The changes that would lower a call's memory, without the settings that its plan already has.
-    fn memory_remedies(&self, id: NodeId) -> Vec<&'static str> {
-        let Job { graph, placement, .. } = self.setup.job;
-        let layout = |id| placement.mesh(id).map(|mesh| mesh.layout).unwrap_or_default();
-        let trains = |id| matches!(graph.dag.node(id).kind, NodeKind::Train(_));
-        let samples = matches!(graph.dag.node(id).kind, NodeKind::Generate { .. });
-        let keeps_optimizer = |id| trains(id) && layout(id).offload.is_none();
-
-        [
-            (trains(id) && !layout(id).recompute, "`recompute: true` in `place`"),
-            (graph.dag.order().any(keeps_optimizer), "`offload: optimizer` on `train` in `place`"),
-            (samples, "a smaller `decode` in `place`"),
-            (true, "shorter prompts or responses"),
-            (true, "or more ranks"),
-        ]
-        .into_iter()
-        .filter_map(|(applies, remedy)| applies.then_some(remedy))
-        .collect()
     }
 
     /// Announces this rank's next instruction, so that it can be named if the rank stalls or dies.

@@ -11,6 +11,7 @@ mod inspection;
 mod iteration_end;
 mod ledger;
 mod lookahead;
+mod out_of_memory;
 mod refill;
 mod row_usage;
 mod schedule;
