@@ -49,9 +49,14 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         error = outcome.forecast_error(rank)
         if error is None:
             failures.append(f"rank {rank.gpu}: there is no forecast or no peak to compare")
-        elif abs(error) > TOLERANCE:
+        elif not is_forecast_close(job, error):
             failures.append(f"rank {rank.gpu}: the forecast is {error:+.1%} off the allocator's peak")
     return failures
+
+
+def is_forecast_close(job: Job, error: float) -> bool:
+    """A plain job's plan may be any, such as a pipeline, whose stages are all forecast like the fullest."""
+    return 1 / (1 + error) <= 1 + TOLERANCE if job.is_plain else abs(error) <= TOLERANCE
 
 
 def unmet_resharding(job: Job, outcome: Outcome) -> list[str]:

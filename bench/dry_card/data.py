@@ -114,6 +114,17 @@ def pairs(folder: Path) -> None:
     write_rows(folder / "data/pairs.jsonl", rows)
 
 
+def demonstrations(folder: Path, longest_prompt: int = 200) -> None:
+    """64 prompts of up to 200 tokens with completions of up to 900. The last prompt is the longest."""
+    generator = random.Random(0)
+    prompts = [*(generator.randrange(30, 200) for _ in range(63)), longest_prompt]
+    rows = (
+        {"prompt": text(generator, tokens), "completion": text(generator, generator.randrange(100, 900))}
+        for tokens in prompts
+    )
+    write_rows(folder / "data/demos.jsonl", rows)
+
+
 def gsm8k(folder: Path) -> None:
     """Rows of GSM8K's number, form and length, where `hf("openai/gsm8k", config: "main")` finds them."""
     for split, count in GSM8K_ROWS.items():

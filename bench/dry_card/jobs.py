@@ -48,9 +48,15 @@ class Job:
     """The value of `RLHF_ALL_REDUCE`."""
     reshards: bool = False
     """Whether its plan must move weights between ranks."""
+    is_plain: bool = False
+    """Whether the run gets no flag for its device or its ranks."""
+    host_memory_gb: int | None = None
+    """The memory of a host that `--on` describes in the place of this machine's."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
+
+plain = partial(made_up, is_plain=True)
 
 large = partial(made_up, gpus=8, iterations=1)
 
@@ -296,6 +302,38 @@ JOBS = {
         params={"batch": "1", "group": "4", "limit": "65536"},
         # The weights take 7.8 GB.
         most_memory=15.8e9,
+    ),
+    "plain-4090": plain(
+        ALGORITHMS / "grpo.rlhf",
+        {"base": "Qwen3-1.7B"},
+        "Qwen3-1.7B, the shipped grpo on all weights, 8 × 8 responses of up to 1,024 tokens",
+        params={"batch": "8", "limit": "1024"},
+        card="4090",
+        host_memory_gb=64,
+    ),
+    "plain-grpo": plain(
+        ALGORITHMS / "grpo.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B, the shipped grpo on all weights, 32 × 8 responses of up to 1,024 tokens",
+        params={"batch": "32", "limit": "1024"},
+        gpus=8,
+    ),
+    "plain-ppo": plain(
+        ALGORITHMS / "ppo.rlhf",
+        {"base": "Qwen2.5-7B", "judge_at": "Qwen2.5-7B"},
+        "Qwen2.5-7B as policy, critic, reference and reward model, the shipped ppo, 16 × 8 responses of up to 512 tokens",
+        params={"prompts": "data/demos.jsonl", "batch": "16", "limit": "512"},
+        data=data.demonstrations,
+        card="a100",
+        gpus=8,
+    ),
+    "plain-sft": plain(
+        ALGORITHMS / "sft.rlhf",
+        {"base": "Llama-3-70B"},
+        "Llama-3-70B, the shipped sft with LoRA, 32 rows of about 600 tokens and one prompt of 7,000",
+        params={"demos": "data/demos.jsonl", "lora": "16", "batch": "32"},
+        data=partial(data.demonstrations, longest_prompt=7000),
+        gpus=8,
     ),
     # The mean lengths are 128, 8,000 and 5,000 tokens after truncation.
     "ppo-70b": large(

@@ -79,8 +79,13 @@ class Outcome:
 def run(job: Job, folder: Path) -> Outcome:
     """Runs all ranks of a job on one machine, with its models, data, logs and run directory in the empty `folder`."""
     flags = ["--no-save", *job.flags]
-    if job.gpus > 1 and not any(flag.startswith(("--layout", "--ranks")) for flag in job.flags):
+    if job.gpus > 1 and not job.is_plain and not any(flag.startswith(("--layout", "--ranks")) for flag in job.flags):
         flags += ["--ranks", str(job.gpus)]
+    if job.host_memory_gb:
+        host = folder / "host.toml"
+        kind = CARDS[job.card].kind
+        host.write_text(f'kind = "{kind}"\ndevices = {job.gpus}\nhost_memory_gb = {job.host_memory_gb}\n')
+        flags += ["--on", str(host)]
     return launch(job, folder, write_inputs(job, folder) + flags, folder)
 
 
@@ -128,8 +133,7 @@ def launch(job: Job, inputs: Path, words: list[str], outputs: Path) -> Outcome:
         os.environ["RLHF"],
         "run",
         *words,
-        "--device",
-        "cuda",
+        *([] if job.is_plain else ["--device", "cuda"]),
         "--iterations",
         str(job.iterations),
         "--out",
@@ -159,7 +163,8 @@ def mean_tokens(job: Job) -> float:
 
 def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:
     """This process's environment, with the dry card in the place of any other GPU."""
-    inherited = {name: value for name, value in os.environ.items() if name not in ("RLHF_CUDA", "CUDA_VISIBLE_DEVICES")}
+    replaced = ("RLHF_CUDA", "RLHF_DEVICE", "CUDA_VISIBLE_DEVICES")
+    inherited = {name: value for name, value in os.environ.items() if name not in replaced}
     card = replace(CARDS[job.card], capability=job.capability or CARDS[job.card].capability)
     return (
         inherited
