@@ -1,71 +1,65 @@
-"""The plans for two machines of two ranks that a searched plan is measured against."""
+"""The plans of GRPO on two ranks that a searched plan is measured against. They are enumerated, independently of the search."""
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from itertools import product
+from math import inf
 
 from meshes import Mesh
 
-Plan = dict[str, Mesh]
-# The calls of each model. The last one trains it, if any does.
-Models = Sequence[Sequence[str]]
-Price = Callable[[Plan], float]
-
-HEURISTIC = Mesh(tp=2, pp=2)
-ZERO3 = Mesh(dp=4, zero=3)
-MESHES = [
-    Mesh(dp, tp, pp, first)
-    for dp, tp, pp in product((1, 2, 4), repeat=3)
-    if dp * tp * pp <= 4
-    for first in range(0, 4, dp * tp * pp)
-]
-# Plans from which the search for one without moves descends.
-STARTS = 3
+SHARDINGS = [Mesh(dp=2), Mesh(dp=2, zero=3), Mesh(tp=2), Mesh(pp=2), Mesh(), Mesh(first=1)]
+TRAINING_MESHES = [*SHARDINGS, Mesh(dp=2, zero=1), Mesh(dp=2, zero=2)]
+# The sampling layouts of which a class of plans gets a trial.
+SHORTLIST = 2
 
 
-def source(plan: Plan) -> str:
-    """The `place` item of a plan. Replicas shard their optimizer state, as in searched plans."""
-    lines = []
-    for call, mesh in plan.items():
-        zero = mesh.zero or int(call.startswith("train") and mesh.dp > 1)
-        lines.append(replace(mesh, zero=zero).line(call))
-    return "\n".join(["place given on cluster(nodes: 2, gpus: 2) {", *lines, "}\n"])
+@dataclass(frozen=True)
+class Plan:
+    sampling: Mesh
+    reference: Mesh
+    training: Mesh
+    # Whether scoring and training use sequence parallelism with their `tp`.
+    sp: bool
+
+    @property
+    def moves_weights(self) -> bool:
+        """Whether sampling has its own copy of the policy. ZeRO-1 and ZeRO-2 do not shard weights."""
+        return self.sampling != (self.training if self.training.zero == 3 else replace(self.training, zero=0))
+
+    @property
+    def is_single_layout(self) -> bool:
+        return not self.moves_weights and self.reference == self.sampling
+
+    @property
+    def source(self) -> str:
+        lines = [self.sampling.line("roll")]
+        for call, mesh in (("ref", self.reference), ("train policy", self.training)):
+            lines.append(mesh.line(call, "sp: true") if self.sp and mesh.tp > 1 else mesh.line(call))
+        return place("grpo", lines)
 
 
-def everywhere(models: Models, mesh: Mesh) -> Plan:
-    return {call: mesh for calls in models for call in calls}
+def candidates(price: Callable[[Plan], float]) -> list[Plan]:
+    """The plans that get a trial: every single layout that fits, and the best forecasts with and without moves.
 
-
-def single_layouts(models: Models, price: Price) -> list[Mesh]:
-    """The layouts of all four ranks, by their forecast time."""
-    layouts = [mesh for mesh in MESHES if len(mesh.ranks) == 4]
-    return sorted(layouts, key=lambda mesh: price(everywhere(models, mesh)))
-
-
-def without_moves(models: Models, price: Price) -> Plan:
-    """The plan with the best forecast among those whose calls find their weights in place.
-
-    It enumerates a mesh per trained model, and improves the best of those plans by coordinate descent.
+    `price` gives a plan's forecast seconds, or `inf` if it does not fit.
     """
-    trained = [calls for calls in models if len(calls) > 1]
-    starts = [
-        everywhere(models, Mesh(dp=4))
-        | {call: mesh for calls, mesh in zip(trained, meshes, strict=True) for call in calls}
-        for meshes in product([mesh for mesh in MESHES if max(mesh.tp, mesh.pp) <= 2], repeat=len(trained))
-    ]
+    plans = (Plan(*choice) for choice in product(SHARDINGS, SHARDINGS, TRAINING_MESHES, (False, True)))
+    seconds = {plan: price(plan) for plan in plans if not plan.sp or max(plan.reference.tp, plan.training.tp) > 1}
+    fitting = sorted((plan for plan in seconds if seconds[plan] < inf), key=seconds.__getitem__)
 
-    def descend(plan: Plan) -> Plan:
-        best = min(neighbours(models, plan), key=price)
-        return descend(best) if price(best) < price(plan) else plan
-
-    return min(map(descend, sorted(starts, key=price)[:STARTS]), key=price)
+    singles = [plan for plan in fitting if plan.is_single_layout]
+    unmoved = shortlist(plan for plan in fitting if not plan.moves_weights)
+    moved = shortlist(plan for plan in fitting if plan.moves_weights)
+    return list(dict.fromkeys(singles + unmoved + moved))
 
 
-def neighbours(models: Models, plan: Plan) -> Iterator[Plan]:
-    """The plans with one model on another mesh, or one of its readers on some of its whole replicas."""
-    for (*readers, owner), mesh in product(models, MESHES):
-        yield plan | dict.fromkeys([*readers, owner], mesh)
+def shortlist(plans: Iterable[Plan]) -> list[Plan]:
+    """The first plans that differ in how they sample, so that one mispriced layout does not decide a class."""
+    by_sampling: dict[Mesh, Plan] = {}
+    for plan in plans:
+        by_sampling.setdefault(replace(plan.sampling, first=0, zero=0), plan)
+    return list(by_sampling.values())[:SHORTLIST]
 
-        home = plan[owner]
-        if home.tp == home.pp == 1 and set(mesh.ranks) <= set(home.ranks):
-            yield from (plan | {reader: mesh} for reader in readers)
+
+def place(name: str, lines: Iterable[str]) -> str:
+    return "\n".join([f"place {name} on cluster(gpus: 2) {{", *lines, "}\n"])

@@ -1,107 +1,59 @@
-"""Two machines of two CPU ranks on one host: network namespaces with a limited link, and a CPU quota per rank."""
+"""Two CPU ranks of one thread, each pinned to its own core, so that an idle rank lends no time to the other."""
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
-from itertools import count, groupby, pairwise
+from dataclasses import dataclass
+from itertools import groupby, pairwise
 from operator import itemgetter
 from pathlib import Path
 
 from cpu_quota import Cgroup, cgroup
-from measuring import ROOT, Json
+from measuring import Json
 
-sys.path.append(str(ROOT / "tests" / "launch"))
-from network import Network
-
-MACHINES = 2
-LOCAL_RANKS = 2
-RANKS = MACHINES * LOCAL_RANKS
-# The part of a core that the quotas of several ranks may fill.
-CORE_LOAD = 0.5
-DROPPED_ITERATIONS = 2
-# A rank's share of a core while nothing is timed. With more, ranks could starve this process, which sets their quota.
-UNTIMED_SHARE = 0.2
-# Prints the share of a core that a busy process gets.
-SPIN = """
-import time
-wall, cpu = time.monotonic(), time.process_time()
-while time.monotonic() < wall + 1: pass
-print((time.process_time() - cpu) / (time.monotonic() - wall))
-"""
+RANKS = 2
 
 
 @dataclass(frozen=True)
 class CpuCluster:
     rlhf: Path
-    network: Network
-    cgroups: list[Cgroup]
-    # A rank's share of a core.
+    cores: list[int]
+    # A rank's share of its core. Below 1, each rank has a cgroup.
     share: float
-    ports: Iterator[int] = field(default_factory=lambda: count(20_000))
+    cgroups: list[Cgroup]
 
-    def limit_link(self, megabits: int) -> None:
-        for machine in self.network.machines:
-            machine.run(f"tc qdisc replace dev eth0 root tbf rate {megabits}mbit burst 80k limit 8m".split())
-
-    def limit_cpus(self, share: float) -> None:
-        for group in self.cgroups:
-            group.limit(share)
-
-    def confined(self, rank: int, words: Sequence[str]) -> list[str]:
-        """A command that runs with a rank's quota.
-
-        A quota inflates the time of every message. It does so least if ranks stay on few cores, and if gloo's thread does not preempt
-        the one that woke it.
-        """
-        cores = sorted(os.sched_getaffinity(0))
-        ranks_per_core = max(1, int(CORE_LOAD / self.share))
-        core = cores[rank // ranks_per_core % len(cores)]
-        return self.cgroups[rank].command(["taskset", "--cpu-list", str(core), "chrt", "--batch", "0", *words])
-
-    def obtained_shares(self) -> list[float]:
-        """The share of a core that each rank's cgroup gets while all are busy."""
-        self.limit_cpus(self.share)
-        commands = [self.confined(rank, [sys.executable, "-S", "-c", SPIN]) for rank in range(RANKS)]
-        spinners = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
-        return [float(spinner.communicate()[0]) for spinner in spinners]
+    def __str__(self) -> str:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+        names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+        quota = f", with {self.share} of a core each" if self.cgroups else ""
+        return f"{RANKS} ranks on {len(set(self.cores))} cores of {next(names, os.uname().machine)}{quota}"
 
     def profile(self, folder: Path, words: Sequence[str]) -> Json:
-        """The profile of a program's models and of both links."""
-        self.limit_cpus(self.share)
+        """The profile of a program's models and of the link between the ranks."""
         with self.launch(folder, ["profile", *words, "--output=profile.json"]) as lines:
             sys.stderr.writelines(lines)
         return dict(json.loads((folder / "profile.json").read_text()))
 
-    def run(self, folder: Path, words: Sequence[str], timed: int, variables: Sequence[str] = ()) -> Json:
-        """Times iterations from one report to the next. One more follows, so that each has a successor to overlap."""
-        last = DROPPED_ITERATIONS + timed
+    def run(self, folder: Path, words: Sequence[str], iterations: int, variables: Sequence[str] = ()) -> Json:
+        """Times iterations from one report to the next, which leaves out loading and the first iteration."""
         out = Path(tempfile.mkdtemp(dir=folder))
-        flags = [f"--iterations={last + 1}", f"--out={out}", "--no-save", "--json", "--quiet"]
-        reports = []
-
-        self.limit_cpus(max(self.share, UNTIMED_SHARE))
+        flags = [f"--iterations={iterations}", f"--out={out}", "--no-save", "--json", "--quiet"]
         with self.launch(folder, ["run", *words, *flags], variables) as lines:
-            for event in map(json.loads, lines):
-                if event["event"] != "iteration":
-                    continue
-                event["at"] = time.perf_counter()
-                event["sent"] = sum(machine.sent_bytes() for machine in self.network.machines)
-                reports.append(event)
-                if len(reports) in (1, last):
-                    self.limit_cpus(self.share if len(reports) == 1 else max(self.share, UNTIMED_SHARE))
+            events = map(json.loads, lines)
+            reports = [event | {"at": time.perf_counter()} for event in events if event["event"] == "iteration"]
 
-        marks = reports[DROPPED_ITERATIONS - 1 : last]
+        counts = [json.loads((out / "ranks" / f"{rank}.counts.json").read_text()) for rank in range(RANKS)]
         return {
-            "seconds": [after["at"] - before["at"] for before, after in pairwise(marks)],
-            "link_bytes": (marks[-1]["sent"] - marks[0]["sent"]) / timed,
-            "moved_bytes": marks[-1].get("moved_bytes", 0),
-            "calls": [report["seconds"] for report in marks[1:]],
+            "seconds": [after["at"] - before["at"] for before, after in pairwise(reports)],
+            "calls": [report["seconds"] for report in reports[1:]],
+            "moved_bytes": reports[-1].get("moved_bytes", 0),
+            "peak_bytes": [rank["peak_memory"] for rank in counts],
             "metrics": [report["metrics"] for report in reports],
             "responses": sampled_responses(out),
         }
@@ -109,44 +61,65 @@ class CpuCluster:
     @contextmanager
     def launch(self, folder: Path, words: Sequence[str], variables: Sequence[str] = ()) -> Iterator[Iterator[str]]:
         """Starts a task per rank, and gives the first one's output. A failure stops the benchmark."""
-        port = next(self.ports)
+        port = free_port()
         environment = [
             f"RLHF_TASKS={RANKS}",
-            f"RLHF_TASKS_HERE={LOCAL_RANKS}",
-            f"RLHF_MACHINES={MACHINES}",
-            f"RLHF_MEET={self.network.machines[0].address}:{port}",
+            f"RLHF_TASKS_HERE={RANKS}",
+            f"RLHF_MEET=127.0.0.1:{port}",
             f"RLHF_JOB={port}",
             *variables,
         ]
         rlhf = [str(self.rlhf), *words, "--device=cpu", "--threads=1"]
 
-        tasks = []
-        with (folder / "tasks.log").open("w") as log:
-            for task in range(RANKS):
-                machine = self.network.machines[task // LOCAL_RANKS]
-                command = machine.command(["env", f"--chdir={folder}", f"RLHF_TASK={task}", *environment, *rlhf])
-                output = log if task else subprocess.PIPE
-                tasks.append(
-                    subprocess.Popen(
-                        self.confined(task, command), env=machine.environment, stdout=output, stderr=log, text=True
-                    )
-                )
+        with ExitStack() as stack:
+            log = stack.enter_context((folder / "tasks.log").open("w"))
+            tasks = []
+            for rank in range(RANKS):
+                command = self.confined(rank, ["env", f"RLHF_TASK={rank}", *environment, *rlhf])
+                output = log if rank else subprocess.PIPE
+                task = stack.enter_context(subprocess.Popen(command, cwd=folder, stdout=output, stderr=log, text=True))
+                stack.callback(task.terminate)
+                tasks.append(task)
 
-        yield iter(tasks[0].stdout or [])
-        if any(process.wait() for process in tasks):
-            sys.exit(f"{' '.join(rlhf)}\n{(folder / 'tasks.log').read_text()}")
+            yield iter(tasks[0].stdout or [])
+            if any(task.wait() for task in tasks):
+                sys.exit(f"{' '.join(rlhf)}\n{(folder / 'tasks.log').read_text()}")
+
+    def confined(self, rank: int, words: Sequence[str]) -> list[str]:
+        """A command that runs on a rank's core. Under `chrt --batch`, gloo's thread does not preempt the one that woke it."""
+        command = ["taskset", "--cpu-list", str(self.cores[rank]), "chrt", "--batch", "0", *words]
+        return self.cgroups[rank].command(command) if self.cgroups else command
 
 
 @contextmanager
-def cpu_cluster(rlhf: Path, folder: Path, share: float) -> Iterator[CpuCluster]:
-    """Creates the cluster, and removes it with all of its processes."""
-    if os.geteuid() != 0:
-        sys.exit("network namespaces and cgroups need root; `--only ppo`, `grpo` and `bytes` do not")
+def cpu_cluster(rlhf: Path, share: float) -> Iterator[CpuCluster]:
+    """Chooses the cores, and limits each rank to a share of its own."""
+    if sys.platform != "linux":
+        sys.exit("pinning ranks to cores needs Linux; `--only ppo grpo bytes` does not")
+    if share < 1 and os.geteuid() != 0:
+        sys.exit("`--share` needs root")
 
+    cores = physical_cores()
     with ExitStack() as stack:
-        names = (f"rlhf-bench-{os.getpid()}-{rank}" for rank in range(RANKS))
+        names = [f"rlhf-bench-{os.getpid()}-{rank}" for rank in range(RANKS)] if share < 1 else []
         cgroups = [stack.enter_context(cgroup(name)) for name in names]
-        yield CpuCluster(rlhf, stack.enter_context(Network(folder, MACHINES)), cgroups, share)
+        for group in cgroups:
+            group.limit(share)
+        yield CpuCluster(rlhf, [cores[rank % len(cores)] for rank in range(RANKS)], share, cgroups)
+
+
+def physical_cores() -> list[int]:
+    """One hardware thread of each core that this process may use."""
+    by_siblings = {
+        Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text(): cpu
+        for cpu in sorted(os.sched_getaffinity(0))
+    }
+    return list(by_siblings.values())
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
 
 
 def sampled_responses(run: Path) -> list[list[str]]:

@@ -12,12 +12,6 @@ from tiny_model import Shape, write_tiny_model
 from tokenizers import Tokenizer, decoders, models
 
 PROMPT_TOKENS = 16
-# The calls of each model, with its training last.
-MODELS: dict[str, list[tuple[str, ...]]] = {
-    "ppo": [("roll", "train policy"), ("old", "train critic"), ("ref",), ("s",)],
-    "grpo": [("roll", "train policy"), ("ref",)],
-}
-POLICY = Shape(hidden=192, inner=512, heads=4, kv_heads=4, layers=2)
 
 
 @dataclass(frozen=True)
@@ -27,8 +21,10 @@ class Job:
     algorithm: str
     responses: int
     length: int
-    policy: Shape = POLICY
-    critic: Shape = POLICY
+    policy: Shape
+    critic: Shape | None = None
+    # Added to a rank's memory limit. A tiny model's state is smaller than what a running process needs.
+    spare_bytes: int = 0
 
     def __str__(self) -> str:
         return f"{self.algorithm.upper()}, {self.responses} × {self.length}"
@@ -43,8 +39,9 @@ class Job:
         write_inputs(folder / "tokenizer", batch=0)
         character_tokenizer().save(str(folder / "tokenizer" / "tokenizer.json"))
         write_tiny_model(folder / "policy", folder / "tokenizer", self.policy)
-        write_tiny_model(folder / "judge", folder / "tokenizer", replace(self.policy, has_score=True))
-        write_tiny_model(folder / "critic", folder / "tokenizer", replace(self.critic, has_score=True))
+        if self.critic:
+            write_tiny_model(folder / "judge", folder / "tokenizer", replace(self.policy, has_score=True))
+            write_tiny_model(folder / "critic", folder / "tokenizer", replace(self.critic, has_score=True))
 
         letters = random.Random(0)
         prompts = ("".join(letters.choices(string.ascii_letters, k=PROMPT_TOKENS)) for _ in range(30 * self.responses))
@@ -61,9 +58,11 @@ def character_tokenizer() -> Tokenizer:
     return tokenizer
 
 
-# The cost model must not be tuned on these jobs.
-JOBS = [Job("ppo", 32, 24), Job("ppo", 8, 96), Job("grpo", 32, 24), Job("grpo", 8, 96)]
-LARGE_CRITIC = Job("ppo", 8, 96, critic=replace(POLICY, layers=4))
+# These sizes were fixed before any plan was timed. Neither they nor the cost model may be tuned on the results.
+# The weights exceed a CPU's caches, so that decoding a few responses is bound by memory bandwidth, as on a GPU.
+POLICY = Shape(hidden=768, inner=2048, heads=12, kv_heads=12, layers=8, std=0.02)
+GRPO = Job("grpo", 8, 64, POLICY)
+LARGE_CRITIC = Job("ppo", 8, 32, replace(POLICY, layers=2), replace(POLICY, layers=4))
 
-SMOKE = Job("grpo", 8, 2, Shape(), Shape())
-SMOKE_LARGE_CRITIC = replace(SMOKE, algorithm="ppo")
+SMOKE = Job("grpo", 8, 2, Shape(), spare_bytes=500_000_000)
+SMOKE_LARGE_CRITIC = Job("ppo", 8, 2, Shape(), Shape())

@@ -1,248 +1,265 @@
-"""Times searched plans and their baselines on CPU ranks, beside their forecasts."""
+"""Times a searched plan and its baselines on CPU ranks under a memory limit, and a plan with and without overlap."""
 
 import hashlib
 import json
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from itertools import chain, combinations
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import chain
 from math import inf
 from pathlib import Path
+from statistics import median
 
-import baseline_plans as baselines
-from baseline_plans import Plan
+from baseline_plans import Plan, candidates, place
 from cpu_cluster import CpuCluster
-from measured_jobs import MODELS, Job
+from measured_jobs import Job
 from measuring import Json, Results, Spread, expect, print_table
 from meshes import Mesh
 
-# Mb/s in each direction.
-LINKS = {"4 Gb/s": 4000, "50 Mb/s": 50}
-# The single layouts with the best forecasts are run, beside data parallelism, ZeRO-3 and the heuristic.
-SINGLE_LAYOUTS = 2
+# The unsharded state in multiples of the weights: the policy, the reference, the gradients and Adam's two moments.
+STATE_COPIES = 5
+# The largest relative difference between the two entries of one plan.
+CONTROL_TOLERANCE = 0.1
 # The largest difference of a metric between plans: relative, or absolute for values below 1.
 ROUNDING = 1e-3
 # The most responses of a run in which rounding may change a sampled token.
 CHANGED_RESPONSES = 2
-# The part of its quota that a rank must get.
-LEAST_QUOTA = 0.9
+CALLS = ("roll", "ref", "train policy")
 
 SEARCHED = "searched"
-NO_MOVES = "no moves"
-ZERO3 = "ZeRO-3"
-HEURISTIC = "heuristic"
+NO_MOVES = "best without moves"
+SINGLE = "best single layout"
+MOVES = "best with moves"
+CONTROL = "searched again (control)"
+CLASSES: dict[str, Callable[[Plan], bool]] = {
+    NO_MOVES: lambda plan: not plan.moves_weights,
+    SINGLE: lambda plan: plan.is_single_layout,
+    MOVES: lambda plan: plan.moves_weights,
+}
+
+
+@dataclass(frozen=True)
+class Bench:
+    """A cluster, the folders of its inputs and results, and the length of a measurement."""
+
+    cluster: CpuCluster
+    build: str
+    folder: Path
+    results: Results
+    launches: int
+    timed_iterations: int
 
 
 @dataclass(frozen=True)
 class Timing:
-    """A plan's run. Figures are per iteration."""
+    """A plan's forecast, and the result of each launch."""
 
-    place: str
-    forecast: float
-    seconds: Spread
-    link_bytes: float
-    moved_bytes: int
-    metrics: list[dict[str, float]]
-    responses: list[list[str]]
+    forecast: Json
+    runs: list[Json]
 
+    @property
+    def seconds(self) -> Spread:
+        return Spread.of([median(run["seconds"]) for run in self.runs])
 
-@dataclass
-class Bench:
-    """A cluster, and the folders of its inputs and results."""
+    @property
+    def peak_bytes(self) -> list[int]:
+        """The peak resident memory of each rank."""
+        return [max(peaks) for peaks in zip(*(run["peak_bytes"] for run in self.runs), strict=True)]
 
-    cluster: CpuCluster
-    folder: Path
-    results: Results
-    timed_iterations: int
-    obtained_shares: list[float] = field(default_factory=list)
+    def span(self, call: str) -> Json:
+        return next(span for span in self.forecast["spans"] if span["name"] == call)
 
 
-class Trial:
-    """A job on a link, with the profile of both."""
+class Experiment:
+    """A job in a folder of its own."""
 
-    def __init__(self, bench: Bench, job: Job, link: str) -> None:
+    def __init__(self, bench: Bench, job: Job) -> None:
         self.bench = bench
         self.job = job
-        self.settings = {"link": link, "share": bench.cluster.share}
-        self.folder = bench.folder / digest(job, link)
-        self.forecasts: dict[str, Json] = {}
+        self.settings = {"job": repr(job), "cluster": str(bench.cluster), "build": bench.build}
+        self.folder = bench.folder / job.algorithm
         job.write(self.folder)
-        bench.cluster.limit_link(LINKS[link])
 
-        shares = bench.cluster.obtained_shares()
-        bench.obtained_shares += shares
-        if min(shares) < LEAST_QUOTA * bench.cluster.share:
-            sys.exit(
-                f"a rank gets {min(shares):.3f} of a core instead of {bench.cluster.share}; "
-                f"continue with `--results {bench.results.folder}` when the machine is less busy"
-            )
+    def limit_memory(self) -> int:
+        """Profiles the ranks, and gives the planner their limit in bytes: unsharded state would leave no room for a pass."""
+        cluster = self.bench.cluster
+        profile = self.bench.results.get("profile", self.settings, lambda: cluster.profile(self.folder, self.job.words))
+        (self.folder / "profile.json").write_text(json.dumps(profile))
 
-        # Jobs with the same model shapes share a profile.
-        name = f"profile {digest(job.policy, job.critic, link)}"
-        profile = bench.results.get(name, self.settings, lambda: bench.cluster.profile(self.folder, job.words))
-        (self.folder / "cluster.json").write_text(json.dumps(profile))
+        weights = (self.folder / "policy" / "model.safetensors").stat().st_size
+        limit = int(profile["shared"][-1]["process"]) + STATE_COPIES * weights + self.job.spare_bytes
+        (self.folder / "cluster.toml").write_text(f'profile = "profile.json"\nmemory_gb = {limit / 1e9}\n')
+        return limit
 
-    def plan(self, *flags: str) -> Json:
-        command = [str(self.bench.cluster.rlhf), "plan", *self.job.words, "--on=cluster.json", "--json", *flags]
+    def forecast(self, plan: Plan | None = None) -> Json:
+        """The forecast of a plan, or of the searched one. A given plan that does not fit (P201) takes `inf` seconds."""
+        command = [str(self.bench.cluster.rlhf), "plan", *self.job.words, "--on=cluster.toml", "--json"]
+        if plan:
+            (self.folder / "plan.rlhf").write_text(plan.source)
+            command.append("--plan=plan.rlhf")
+
         done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
+        if plan and '"P201"' in done.stdout:
+            return {"seconds": inf}
         if done.returncode != 0:
-            sys.exit(f"{' '.join(command)}\n{done.stderr}")
+            sys.exit(f"{' '.join(command)}\n{done.stdout}{done.stderr}")
         return dict(json.loads(done.stdout))
 
-    def forecast(self, plan: Plan) -> Json:
-        source = baselines.source(plan)
-        if source not in self.forecasts:
-            (self.folder / "plan.rlhf").write_text(source)
-            self.forecasts[source] = self.plan("--plan=plan.rlhf")
-        return self.forecasts[source]
+    def run(self, name: str, source: str, iterations: int, *variables: str) -> Json:
+        """Launches a plan, unless it has a result under this name."""
+        (self.folder / "plan.rlhf").write_text(source)
+        settings = self.settings | {"place": source, "iterations": iterations, "variables": list(variables)}
+        digest = hashlib.sha256(repr(settings).encode()).hexdigest()[:8]
 
-    def price(self, plan: Plan) -> float:
-        shape = self.job.policy
-        is_valid = all(mesh.pp <= shape.layers and mesh.tp <= shape.kv_heads for mesh in plan.values())
-        return float(self.forecast(plan)["seconds"]) if is_valid else inf
-
-    def time(self, forecast: Json, *variables: str) -> Timing:
-        """Runs the plan of a forecast, unless it has run already."""
-        place = forecast["place"]
-        (self.folder / "plan.rlhf").write_text(place)
-        timed = self.bench.timed_iterations
-        settings = self.settings | {"job": repr(self.job), "place": place, "timed": timed, "variables": list(variables)}
-
-        run = self.bench.results.get(
-            f"{self.job.algorithm} {digest(settings)}",
-            settings,
-            lambda: self.bench.cluster.run(self.folder, [*self.job.words, "--plan=plan.rlhf"], timed, variables),
-        )
-        seconds = Spread.of(run["seconds"])
-        return Timing(
-            place, forecast["seconds"], seconds, run["link_bytes"], run["moved_bytes"], run["metrics"], run["responses"]
+        words = [*self.job.words, "--plan=plan.rlhf"]
+        return self.bench.results.get(
+            f"{name} {digest}", settings, lambda: self.bench.cluster.run(self.folder, words, iterations, variables)
         )
 
 
-def print_plans(bench: Bench, jobs: Sequence[Job], links: Sequence[str]) -> None:
-    heading = [
-        "job",
-        "link",
-        "searched, s",
-        NO_MOVES,
-        "single",
-        ZERO3,
-        HEURISTIC,
-        "behind the fastest",
-        "pairs in order",
-    ]
-    summary: list[Sequence[object]] = [heading]
-    pairs: dict[str, list[bool]] = {link: [] for link in links}
-    for link in links:
-        for job in jobs:
-            timings = time_plans(Trial(bench, job, link))
-            print_timings(f"{job}, {link}", timings)
+def print_plans(bench: Bench, job: Job) -> None:
+    experiment = Experiment(bench, job)
+    limit = experiment.limit_memory()
+    searched = experiment.forecast()
 
-            ordered = ordered_pairs(timings)
-            pairs[link] += ordered
-            summary.append([job, link, *speedup_cells(timings), f"{sum(ordered)} of {len(ordered)}"])
+    trials = {}
+    for plan in candidates(lambda plan: experiment.forecast(plan)["seconds"]):
+        forecast = experiment.forecast(plan)
+        trials[plan] = Timing(forecast, [experiment.run("trial", forecast["place"], iterations=2)])
+    print_trials(list(trials.values()), limit)
 
-    print("\nThe searched plan, and its measured speedup over each baseline")
-    print_table(summary)
-    for link, ordered in pairs.items():
-        print(f"\nAt {link}, forecasts order {sum(ordered)} of {len(ordered)} pairs of distinct plans rightly.")
+    # The winners are timed anew, since a minimum of noisy trials is too low.
+    winners = {name: fastest(name, trials, limit).forecast for name in CLASSES}
+    timings = time_in_turn(experiment, {SEARCHED: searched} | winners | {CONTROL: searched})
+    print(f"\n{job}, with {limit / 1e6:,.0f} MB per rank; median and range of {bench.launches} launches")
+    print_timings(timings)
+    check_comparable(timings, limit)
 
 
-def time_plans(trial: Trial) -> dict[str, Timing]:
-    models = MODELS[trial.job.algorithm]
-    searched = trial.time(trial.plan())
-    unmoved = (
-        trial.time(trial.forecast(baselines.without_moves(models, trial.price))) if searched.moved_bytes else searched
-    )
-    expect("bytes moved by the plan without moves", unmoved.moved_bytes, 0)
-
-    singles = [*baselines.single_layouts(models, trial.price)[:SINGLE_LAYOUTS], Mesh(dp=4)]
-    layouts = {str(mesh): mesh for mesh in singles} | {ZERO3: baselines.ZERO3, HEURISTIC: baselines.HEURISTIC}
-    uniform = {name: trial.time(trial.forecast(baselines.everywhere(models, mesh))) for name, mesh in layouts.items()}
-    return {SEARCHED: searched, NO_MOVES: unmoved} | uniform
+def fastest(name: str, trials: dict[Plan, Timing], limit: int) -> Timing:
+    """The fastest trial of a class among those that stayed within the limit."""
+    fitting = [trial for plan, trial in trials.items() if CLASSES[name](plan) and max(trial.peak_bytes) <= limit]
+    if not fitting:
+        sys.exit(f"no candidate for the {name} stayed within {limit / 1e6:,.0f} MB")
+    return min(fitting, key=lambda trial: trial.seconds.middle)
 
 
-def speedup_cells(timings: dict[str, Timing]) -> list[str]:
-    """The searched plan's seconds and speedups. A class of plans counts with its fastest run."""
-    seconds = {name: timing.seconds.middle for name, timing in timings.items()}
-    searched = seconds[SEARCHED]
-    unmoved = min(seconds[name] for name, timing in timings.items() if not timing.moved_bytes)
-    single = min(seconds[name] for name in timings if name not in (SEARCHED, NO_MOVES))
-
-    speedups = [f"{other / searched:.2f}" for other in (unmoved, single, seconds[ZERO3], seconds[HEURISTIC])]
-    return [f"{searched:.2f}", *speedups, f"{100 * (searched / min(seconds.values()) - 1):.0f} %"]
-
-
-def ordered_pairs(timings: dict[str, Timing]) -> list[bool]:
-    """Whether the forecasts order each pair of distinct plans as their runs do. Equal forecasts count as wrong."""
-    distinct = {timing.place: timing for timing in timings.values()}.values()
-    return [(a.forecast - b.forecast) * (a.seconds.middle - b.seconds.middle) > 0 for a, b in combinations(distinct, 2)]
+def time_in_turn(experiment: Experiment, forecasts: dict[str, Json]) -> dict[str, Timing]:
+    """Launches the plans in rounds, so that drift affects all alike. Equal plans share their launches, except the control."""
+    bench = experiment.bench
+    timings = {name: Timing(forecast, []) for name, forecast in forecasts.items()}
+    for launch in range(1, bench.launches + 1):
+        for name, timing in timings.items():
+            label = f"control {launch}" if name == CONTROL else f"launch {launch}"
+            timing.runs.append(experiment.run(label, timing.forecast["place"], 1 + bench.timed_iterations))
+    return timings
 
 
-def print_overlap(bench: Bench, job: Job, links: Sequence[str]) -> None:
-    """Runs plans with overlapping iterations, and with a barrier after each."""
-    apart = baselines.everywhere(MODELS["ppo"], Mesh(dp=2)) | dict.fromkeys(
-        ("old", "train critic"), Mesh(dp=2, first=2)
-    )
-    rows: list[Sequence[object]] = [["link", "plan", "with a barrier, s", "overlapping, s", "forecast, s", "speedup"]]
-    for link in links:
-        trial = Trial(bench, job, link)
-        for name, forecast in {"critic apart": trial.forecast(apart), SEARCHED: trial.plan()}.items():
-            barrier = trial.time(forecast, "RLHF_OVERLAP=off")
-            overlapping = trial.time(forecast)
-            expect("metrics with overlap", overlapping.metrics, barrier.metrics)
+def print_trials(trials: Sequence[Timing], limit: int) -> None:
+    rows: list[Sequence[object]] = [[*CALLS, "iteration", "peak, MB"]]
+    for trial in sorted(trials, key=lambda trial: trial.seconds.middle):
+        calls = [call_cell(trial, call) for call in CALLS]
+        iteration = f"{trial.seconds.middle:.2f} ({trial.forecast['seconds']:.2f})"
+        peak = f"{max(trial.peak_bytes) / 1e6:,.0f} ({forecast_peak(trial.forecast) / 1e6:,.0f})"
+        rows.append([*calls, iteration, peak if max(trial.peak_bytes) <= limit else f"{peak}, over the limit"])
 
-            figures = (
-                barrier.seconds,
-                overlapping.seconds,
-                overlapping.forecast,
-                barrier.seconds / overlapping.seconds,
-            )
-            rows.append([link, name, *(f"{figure:.2f}" for figure in figures)])
-            print(f"\n{link}, {name}: {overlapping.place}", end="")
-
-    print(f"\n{job}, with a critic of {job.critic.layers} layers; overlap changes no metric")
+    print("\nTrials of one iteration, in seconds; forecasts in parentheses")
     print_table(rows)
 
 
-def print_timings(title: str, timings: dict[str, Timing]) -> None:
+def call_cell(trial: Timing, call: str) -> str:
+    """A call's layout, seconds and forecast. A run reports the seconds only of calls on rank 0."""
+    span = trial.span(call)
+    measured = f"{trial.runs[0]['calls'][0][call]:.2f}" if span["first"] == 0 else "–"
+    return f"{layout(span)} {measured} ({span['end'] - span['start']:.2f})"
+
+
+def print_timings(timings: dict[str, Timing]) -> None:
+    searched = timings[SEARCHED].seconds.middle
     rows = [
         [
             name,
-            f"{run.seconds:.2f}",
-            f"{run.forecast:.2f}",
-            f"{run.link_bytes / 1e6:.1f}",
-            f"{run.moved_bytes / 1e6:.1f}",
+            ", ".join(layout(timing.span(call)) for call in CALLS),
+            f"{timing.seconds:.2f}",
+            f"{timing.seconds.middle / searched:.2f}",
+            f"{timing.forecast['seconds']:.2f}",
+            f"{timing.runs[0]['moved_bytes'] / 1e6:.0f}",
+            " and ".join(f"{peak / 1e6:,.0f}" for peak in timing.peak_bytes),
         ]
-        for name, run in timings.items()
+        for name, timing in timings.items()
     ]
-    difference = max(metric_difference(timing, timings[SEARCHED]) for timing in timings.values())
-    changed = max(changed_responses(timing, timings[SEARCHED]) for timing in timings.values())
-    print(f"\n{title}; at most {changed} responses differ, and with equal ones, metrics differ by {difference:.0e}")
-    print_table([["plan", "measured, s", "forecast, s", "link, MB", "moved, MB"], *rows])
-    print(f"\n{SEARCHED}: {timings[SEARCHED].place}{NO_MOVES}: {timings[NO_MOVES].place}", end="", flush=True)
+    heading = ["plan", "sampling, reference, training", "measured, s", "÷ searched", "forecast, s", "moved, MB"]
+    print_table([[*heading, "peaks, MB"], *rows])
 
+    faster, slower = sorted([searched, timings[CONTROL].seconds.middle])
+    noise = slower / faster - 1
+    warning = "" if noise <= CONTROL_TOLERANCE else " That is too much to tell plans apart; repeat on an idle machine."
+    print(f"\nThe control differs by {100 * noise:.1f} %.{warning}")
+    speedup = timings[NO_MOVES].seconds / timings[MOVES].seconds
+    print(f"The best plan with moves is {speedup:.2f} times as fast as the best without.")
+
+
+def check_comparable(timings: dict[str, Timing], limit: int) -> None:
+    """Stops the benchmark if a plan did other work than the searched one, or took more memory than it may."""
+    for name in (NO_MOVES, SINGLE):
+        expect(f"bytes moved by the {name}", timings[name].runs[0]["moved_bytes"], 0)
+
+    reference = timings[SEARCHED].runs[0]
+    runs = [run for timing in timings.values() for run in timing.runs]
+    difference = max(metric_difference(run, reference) for run in runs)
+    changed = max(changed_responses(run, reference) for run in runs)
+    print(f"At most {changed} responses of a run differ, and with equal ones, metrics differ by {difference:.0e}.")
     if difference > ROUNDING or changed > CHANGED_RESPONSES:
         sys.exit("the runs differ by more than rounding, so the figures would not be comparable")
 
+    if too_large := [name for name, timing in timings.items() if max(timing.peak_bytes) > limit]:
+        sys.exit(f"over the limit of {limit / 1e6:,.0f} MB: {', '.join(too_large)}")
 
-def metric_difference(timing: Timing, reference: Timing) -> float:
+
+def print_overlap(bench: Bench, job: Job) -> None:
+    """Runs PPO with the critic on a rank of its own, in turn with a barrier after each iteration and without."""
+    experiment = Experiment(bench, job)
+    ranks = {"roll": 0, "s": 0, "ref": 0, "train policy": 0, "old": 1, "train critic": 1}
+    source = place("apart", (Mesh(first=rank).line(call) for call, rank in ranks.items()))
+    # The last iteration has no successor to overlap, so it is not timed.
+    iterations = bench.timed_iterations + 2
+
+    pairs = []
+    for launch in range(1, bench.launches + 1):
+        barrier = experiment.run(f"barrier {launch}", source, iterations, "RLHF_OVERLAP=off")
+        overlapping = experiment.run(f"overlap {launch}", source, iterations)
+        expect("metrics with overlap", overlapping["metrics"], barrier["metrics"])
+        pairs.append([median(run["seconds"][:-1]) for run in (barrier, overlapping)])
+
+    before, after = map(Spread.of, zip(*pairs, strict=True))
+    cells = [f"{figure:.2f}" for figure in (before, after, before / after)]
+    print(f"\n{job}, with the critic on its own rank; overlap changes no metric")
+    print_table([["with a barrier, s", "overlapping, s", "speedup"], cells])
+
+
+def layout(span: Json) -> str:
+    return f"`{span['layout']}`" if span["count"] > 1 else f"rank {span['first']}"
+
+
+def forecast_peak(forecast: Json) -> float:
+    """Bytes of the fullest device; `inf` if the plan does not fit."""
+    parts = ("weights", "gradients", "optimizer", "activations")
+    return max((sum(held[part] for part in parts) for held in forecast.get("memory", [])), default=inf)
+
+
+def metric_difference(run: Json, reference: Json) -> float:
     """The largest difference of a metric, in the iterations that sampled the same responses."""
     differences = (
-        abs(timing.metrics[iteration][name] - expected) / max(abs(expected), 1)
-        for iteration, metrics in enumerate(reference.metrics)
-        if timing.responses[iteration] == reference.responses[iteration]
+        abs(run["metrics"][iteration][name] - expected) / max(abs(expected), 1)
+        for iteration, metrics in enumerate(reference["metrics"])
+        if run["responses"][iteration] == reference["responses"][iteration]
         for name, expected in metrics.items()
     )
     return max(differences, default=inf)
 
 
-def changed_responses(timing: Timing, reference: Timing) -> int:
+def changed_responses(run: Json, reference: Json) -> int:
     """How many responses differ. In a rare one, rounding under `tp` changes a sampled token."""
-    pairs = zip(chain(*timing.responses), chain(*reference.responses), strict=True)
+    pairs = zip(chain(*run["responses"]), chain(*reference["responses"]), strict=True)
     return sum(response != expected for response, expected in pairs)
-
-
-def digest(*values: object) -> str:
-    return hashlib.sha256(repr(values).encode()).hexdigest()[:8]

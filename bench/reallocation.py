@@ -1,8 +1,9 @@
 """Measures what a layout per call gains on CPU ranks, forecasts it for GPUs, and counts the bytes that a reallocation moves.
 
-`measured` and `overlap` need root. They profile two machines of two ranks, which are network namespaces with a limited link and
-cgroups with a CPU quota. `measured` then times searched plans and baselines, and `overlap` plans with and without a barrier between
-iterations. Both fail if a rank does not get its quota, or if plans differ in their metrics.
+`measured` times GRPO on two ranks, each on its own core, under a memory limit that makes them shard training. The searched plan,
+the best plans with and without moves, the best single layout and a control are launched in turn. It fails if one of them exceeds the
+limit, or if they differ in their metrics. `overlap` times PPO with and without a barrier between iterations. Both need Linux and an
+idle machine, and use a release build unless `RLHF` names an executable.
 `ppo` and `grpo` print the seconds per iteration that `rlhf plan` forecasts for its searched plan, and the seconds of other plans
 divided by those. No GPU is used. A baseline gets the fastest of its variants that leaves as much memory free as the search does.
 `bytes` runs a tiny model, and fails unless it moves exactly the weights that the sampling ranks lack.
@@ -13,7 +14,6 @@ ratios of the bar heights in docs/source/images/vws.svg at be75fce9.
 
 import argparse
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -26,8 +26,8 @@ from statistics import median
 
 import numpy as np
 from cpu_cluster import cpu_cluster
-from measured_jobs import JOBS, LARGE_CRITIC, SMOKE, SMOKE_LARGE_CRITIC
-from measured_plans import LINKS, Bench, print_overlap, print_plans
+from measured_jobs import GRPO, LARGE_CRITIC, SMOKE, SMOKE_LARGE_CRITIC
+from measured_plans import Bench, forecast_peak, print_overlap, print_plans
 from measuring import RESULTS_HELP, ROOT, Json, Results, print_table, say, scratch
 from meshes import Mesh
 from numpy.typing import NDArray
@@ -44,7 +44,6 @@ PROMPT_TOKENS = 128
 BATCH_TOKENS = 2**17
 # The share of a GPU's memory that the search fills at most.
 USABLE_MEMORY = 0.96
-MEMORY_PARTS = ("weights", "gradients", "optimizer", "activations")
 SHAPE_KEYS = ("num_hidden_layers", "hidden_size", "num_attention_heads", "num_key_value_heads", "intermediate_size")
 # Llama 2 and Code Llama 34B, by billions of parameters.
 SHAPES = {
@@ -133,20 +132,22 @@ def main() -> int:
         "--only",
         nargs="+",
         choices=TIMED_PARTS + OTHER_PARTS,
-        help="the parts to run (default: all that this user can)",
+        help="the parts to run (default: all that this system can)",
     )
     parser.add_argument("--smoke", action="store_true", help="one row of each table; timed jobs are tiny")
-    parser.add_argument("--share", type=core_share, default=0.12, help="a timed rank's share of a core (default: 0.12)")
+    parser.add_argument(
+        "--share", type=core_share, default=1, help="a timed rank's share of its core; below 1 it needs root"
+    )
     parser.add_argument("--results", type=Path, help=RESULTS_HELP)
     parser.add_argument("--rlhf", type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if not options.only and os.geteuid() != 0:
-        say("leaving out `measured` and `overlap`, which need root")
+    if not options.only and sys.platform != "linux":
+        say("leaving out `measured` and `overlap`, which need Linux")
         options.only = OTHER_PARTS
     options.only = options.only or TIMED_PARTS + OTHER_PARTS
     rows = slice(1 if options.smoke else None)
 
-    # Exiting removes the cgroups.
+    # Exiting stops the ranks and removes the cgroups.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with scratch() as folder:
         workspace = Workspace(options.rlhf.resolve(), folder)
@@ -168,19 +169,24 @@ def core_share(text: str) -> float:
 
 
 def print_timed_parts(workspace: Workspace, options: argparse.Namespace) -> None:
-    links = list(LINKS)[: 1 if options.smoke else None]
-    with cpu_cluster(workspace.rlhf, workspace.folder, options.share) as machines:
+    build = describe_build(workspace.rlhf)
+    with cpu_cluster(workspace.rlhf, options.share) as ranks:
+        print(f"{build}; {ranks}")
         results = Results(options.results or (workspace.folder / "results" if options.smoke else None))
-        bench = Bench(machines, workspace.folder, results, timed_iterations=1 if options.smoke else 3)
-        if "measured" in options.only:
-            print_plans(bench, [SMOKE] if options.smoke else JOBS, links)
-        if "overlap" in options.only:
-            # The gain is close to the noise of single iterations.
-            bench.timed_iterations = 1 if options.smoke else 7
-            print_overlap(bench, SMOKE_LARGE_CRITIC if options.smoke else LARGE_CRITIC, links)
+        launches = 1 if options.smoke else 3
+        bench = Bench(ranks, build, workspace.folder, results, launches, timed_iterations=1 if options.smoke else 2)
 
-    shares = bench.obtained_shares
-    print(f"\nWith a quota of {options.share}, ranks got {min(shares):.3f} to {max(shares):.3f} of a core.")
+        if "measured" in options.only:
+            print_plans(bench, SMOKE if options.smoke else GRPO)
+        if "overlap" in options.only:
+            print_overlap(bench, SMOKE_LARGE_CRITIC if options.smoke else LARGE_CRITIC)
+
+
+def describe_build(rlhf: Path) -> str:
+    """The version, with Cargo's profile if the executable's folder names one, and otherwise with its path."""
+    version = subprocess.check_output([rlhf, "--version"], text=True).strip()
+    profile = rlhf.parent.name
+    return f"{version}, {profile} build" if profile in ("release", "dist", "quick", "debug") else f"{version} at {rlhf}"
 
 
 def cluster(gpus: int, gbps: int) -> str:
@@ -222,7 +228,7 @@ def ppo_seconds(workspace: Workspace, setting: Setting, gbps: int) -> list[float
 
     def seconds(lines: list[str]) -> float:
         forecast = workspace.forecast(*job, "--plan", workspace.write_plan(setting.gpus, lines))
-        peak = max((sum(held[part] for part in MEMORY_PARTS) for held in forecast.get("memory", [])), default=inf)
+        peak = forecast_peak(forecast)
         return float(forecast["seconds"]) if peak <= USABLE_MEMORY * forecast.get("device_memory", 0) else inf
 
     searched = workspace.forecast(*job)

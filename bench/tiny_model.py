@@ -21,6 +21,8 @@ class Shape:
     layers: int = 2
     # Whether it has the head of a reward model.
     has_score: bool = False
+    # The standard deviation of its weights.
+    std: float = 0.1
 
 
 TINY = Shape()
@@ -61,7 +63,7 @@ def write_tiny_model(into: Path, tokenizer_from: Path, sizes: Shape = TINY) -> N
     generator = np.random.default_rng(0)
 
     def normal(shape: tuple[int, int]) -> Any:
-        return generator.normal(0, 0.1, shape).astype(np.float32)
+        return generator.normal(0, sizes.std, shape).astype(np.float32)
 
     ones = np.ones(hidden, np.float32)
     tensors = {"model.embed_tokens.weight": normal((config["vocab_size"], hidden)), "model.norm.weight": ones}

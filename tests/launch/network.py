@@ -85,9 +85,6 @@ class Machine:
                     environments[int(process.name)] = (process / "environ").read_text().split("\0")
         return environments
 
-    def sent_bytes(self) -> int:
-        return int(Path(f"/proc/{self.pid}/root/sys/class/net/eth0/statistics/tx_bytes").read_text())
-
     def power_off(self) -> None:
         """Kills every process, and keeps the kernel's count of connections and datagrams that had no route."""
         if self._holder.returncode is not None:
