@@ -44,7 +44,7 @@ fn plan_needs_only_a_config_and_writes_a_usable_file() {
     let search = scene.rlhf(&words);
     assert_eq!(search.code, 0, "{}", search.err);
     let last = search.out.lines().last().unwrap_or_default();
-    assert_contains(last, &[" s to ", "s per iteration, ", "% busy, peak ", "of 80 GB (estimated)"]);
+    assert_contains(last, &[" s to ", "s per iteration, ", "% busy, peak ", "of 85.5 GB (estimated)"]);
     assert_contains(&search.out, &["device: \"h100-80g\"", "also tried"]);
     assert_contains(&search.out, &["no real GPU has confirmed it", "loads 16.1 GB", "saves 112 GB"]);
 
@@ -119,7 +119,7 @@ fn plan_refuses_invalid_requests_with_advice() {
     refused(&["--on", "3:h200", "--layout", "t3"], 1, &["P202"]);
 
     let full = ["--on", "1:a100-80g", "--layout", "d1", "-o", "full.rlhf"];
-    refused(&full, 1, &["P201", "which has 80 GB"]);
+    refused(&full, 1, &["P201", "which has 85.9 GB"]);
     assert!(!scene.path("full.rlhf").exists());
 
     // A program that holds its plan is no earlier output.

@@ -242,7 +242,7 @@ mod tests {
         let cluster = cluster.expect("a cluster");
         assert_eq!(cluster.to_string(), "4x8:h100-80g");
         assert_eq!(cluster.device.between.bandwidth, 12.5e9);
-        assert_eq!(cluster.device.memory, 80_000_000_000);
+        assert_eq!(cluster.device.memory, 81_559 << 20);
 
         assert!(read("kind = \"h100\"").is_err());
         assert!(read("kind = \"h200\"\nspeed = 3").is_err());
