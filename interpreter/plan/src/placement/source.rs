@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use rlhf_graph::Graph;
+use rlhf_graph::{Graph, NodeId};
 
 use super::{Placement, calls, model};
 use crate::layout::{Layout, Mesh, Offload};
@@ -16,6 +16,16 @@ impl Placement {
 
     /// The `place` item with a device kind, unless that is empty or `cpu`.
     pub fn source_on(&self, graph: &Graph, device: &str) -> String {
+        self.commented_source(graph, device, |_, _| vec![])
+    }
+
+    /// [`Placement::source_on`] with some `comments` above the line of each call.
+    pub(crate) fn commented_source(
+        &self,
+        graph: &Graph,
+        device: &str,
+        mut comments: impl FnMut(NodeId, &Mesh) -> Vec<String>,
+    ) -> String {
         let machine = self.machine.clamp(1, self.ranks.max(1));
         let nodes = self.ranks.div_ceil(machine);
         let name = identifier(&graph.name);
@@ -40,6 +50,7 @@ impl Placement {
                 && (model(kind).is_some() || is_pinned(mesh))
             {
                 written.push(name);
+                text.extend(comments(id, mesh).iter().map(|comment| format!("  // {comment}\n")));
                 // Writing to a string cannot fail.
                 let _ = writeln!(text, "  {name} on {}", devices(mesh));
             }

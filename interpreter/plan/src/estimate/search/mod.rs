@@ -13,6 +13,7 @@ mod runners_up;
 mod settings;
 mod space;
 mod starts;
+mod warnings;
 
 use crate::estimate::forecast::{Forecast, RunnerUp};
 use crate::estimate::simulate::Calls;
@@ -22,6 +23,7 @@ use climb::Climb;
 use price::Prices;
 use runners_up::Obvious;
 use space::Space;
+pub use warnings::{is_rule_of_thumb, searched_source};
 
 /// The part of a GPU's memory that a chosen plan leaves free, for fragmentation and for errors of the estimates.
 pub const MARGIN: f64 = 0.04;
@@ -72,7 +74,10 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
     let closest = fit::closest(calls, &known, QUICK_WALKS + budget.plans / PLANS_PER_WALK);
     let result = |plan: &[Mesh]| {
         let placement = placement(calls, plan);
-        SearchResult { best: Forecast::new(calls, &placement), placement, runners_up: vec![], left: 0.0 }
+        let workload = &calls.costs.workload;
+        let place = searched_source(&placement, workload.graph, workload.shapes, &calls.costs.cluster.device.name);
+        let best = Forecast { place, ..Forecast::new(calls, &placement) };
+        SearchResult { best, placement, runners_up: vec![], left: 0.0 }
     };
     if closest.needed.device > calls.costs.cluster.device.memory {
         return Err(Box::new(result(&closest.plan).best));
