@@ -85,6 +85,7 @@ impl Layout {
     }
 
     /// Number of ranks.
+    #[inline]
     pub fn ranks(&self) -> usize {
         self.dp * self.tp * self.pp
     }
@@ -95,6 +96,7 @@ impl Layout {
     }
 
     /// Consecutive replicas that share one set of experts, and exchange tokens by all-to-all; 1 unless `ep` exceeds `tp`.
+    #[inline]
     pub fn expert_replicas(&self) -> usize {
         // A dense model ignores `ep`, so it may have any value.
         let fits = self.ep.is_multiple_of(self.tp) && (self.tp * self.dp).is_multiple_of(self.ep);
@@ -264,6 +266,7 @@ pub struct Coordinates {
 
 impl Mesh {
     /// Whether both meshes give every rank the same shard of a model, so that one weight copy serves both.
+    #[inline]
     pub fn shards_like(&self, other: &Mesh) -> bool {
         let sharding = |mesh: &Mesh| {
             let Layout { dp, tp, pp, ep, .. } = mesh.layout;
@@ -273,11 +276,13 @@ impl Mesh {
     }
 
     /// The global ranks of the mesh.
+    #[inline]
     pub fn ranks(&self) -> Range<usize> {
         self.first..self.first + self.layout.ranks()
     }
 
     /// Whether two meshes have a rank in common.
+    #[inline]
     pub(crate) fn intersects(&self, other: &Mesh) -> bool {
         self.first < other.ranks().end && other.first < self.ranks().end
     }

@@ -116,18 +116,22 @@ impl RolloutLengths {
 }
 
 impl Lengths for RolloutLengths {
+    #[inline]
     fn prompts(&self) -> usize {
         self.prompts.len()
     }
 
+    #[inline]
     fn group(&self) -> usize {
         (self.responses.len() / self.prompts.len().max(1)).max(1)
     }
 
+    #[inline]
     fn prompt(&self, prompt: usize) -> usize {
         self.prompts[prompt] as usize
     }
 
+    #[inline]
     fn response(&self, response: usize) -> usize {
         self.responses[response] as usize
     }

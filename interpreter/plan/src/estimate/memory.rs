@@ -552,8 +552,9 @@ fn saved_activations(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &L
     product(&[tokens, elements.saturating_add(local(shared.saturating_add(extras.pass_inputs)))])
 }
 
+#[inline]
 pub(super) fn product(factors: &[u64]) -> u64 {
-    factors.iter().copied().fold(1, u64::saturating_mul)
+    factors.iter().fold(1, |product, factor| product.saturating_mul(*factor))
 }
 
 #[cfg(test)]

@@ -178,7 +178,7 @@ impl Rows {
 
     /// The micro-batches of a mean batch.
     pub fn passes(&self, layout: &Layout, budget: Budget, pace: Pace) -> Passes {
-        let key = (layout.batch_shards(), layout.pp, budget.tokens, budget.prompts);
+        let key = (layout.batch_shards(), layout.pp, budget.prompts.map_or(budget.tokens, |_| 0), budget.prompts);
         let mut cache = self.passes.borrow_mut();
         let by_pace = cache.entry(key).or_insert_with(|| {
             let priced = self.batches.iter().take(PRICED_BATCHES);
@@ -415,6 +415,7 @@ impl PassWork {
 impl Add for PassWork {
     type Output = PassWork;
 
+    #[inline]
     fn add(self, other: PassWork) -> PassWork {
         PassWork {
             tokens: self.tokens + other.tokens,
@@ -427,6 +428,7 @@ impl Add for PassWork {
 impl Mul<f64> for PassWork {
     type Output = PassWork;
 
+    #[inline]
     fn mul(self, factor: f64) -> PassWork {
         PassWork { tokens: self.tokens * factor, pairs: self.pairs * factor, outputs: self.outputs * factor }
     }
