@@ -11,7 +11,7 @@ use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::decoding::Decoding;
 use crate::estimate::forecast::{Activity, Forecast, PeakMemory};
 use crate::estimate::search::{SearchBudget, SearchResult, search};
-use crate::estimate::simulate::{Call, Calls};
+use crate::estimate::simulate::{Call, Calls, Times};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::logits::LogitsExchange;
@@ -143,7 +143,7 @@ impl<'a> Advice<'a> {
 
     fn seconds(&self, call: usize, mesh: &Mesh) -> f64 {
         let logits = self.logits.get_or_init(|| self.calls.memory_of(self.placement).logits);
-        self.calls.seconds(call, mesh, self.forecast.micro_batch_tokens, *logits)
+        self.calls.times(self.forecast.micro_batch_tokens, *logits).call(call, mesh)
     }
 
     /// `gpu 3`, `gpus 0 to 7`; on CPUs `rank 3`.

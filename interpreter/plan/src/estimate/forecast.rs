@@ -176,8 +176,8 @@ impl Forecast {
         let cluster = calls.costs.cluster;
         let graph = workload.graph;
         let meshes = calls.meshes(placement);
-        let pass_tokens = calls.pass_tokens_of(&meshes, occupancy, cluster.device.memory);
-        let tasks = calls.run(&occupancy.effective, &calls.times(pass_tokens, occupancy.logits));
+        let pass_tokens = calls.budgets(&meshes, occupancy);
+        let tasks = calls.run(&occupancy.effective, &calls.times_within(pass_tokens, occupancy.logits));
         let host = HostCosts::new(calls, &meshes, occupancy);
         let seconds = simulate::length(&tasks);
 
@@ -243,7 +243,7 @@ impl Forecast {
                 high: RANGE[1] * seconds,
                 confirmed: false,
             }),
-            micro_batch_tokens: pass_tokens,
+            micro_batch_tokens: pass_tokens.training,
             host: Some(host),
             busy: device_seconds / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
             spans,

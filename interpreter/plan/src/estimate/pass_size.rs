@@ -3,10 +3,10 @@
 //! A plan is made for small default passes. A run then takes the largest size whose activations fit in the *headroom*:
 //! the memory that the fullest device has left beside weights, gradients, optimizer state and overhead.
 
-use super::memory::{self, MICRO_TOKENS, Role, SCORING_TOKENS};
-use super::simulate::{Calls, Occupancy};
+use super::memory::{self, MICRO_TOKENS, SCORING_TOKENS};
+use super::simulate::{Call, Calls, Occupancy, RangeMemory};
 use super::work::{Batch, Work};
-use crate::layout::{Layout, Mesh, Offload};
+use crate::layout::{Layout, Mesh};
 use crate::placement::Placement;
 
 const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
@@ -17,6 +17,20 @@ const MARGIN: f64 = 1.5;
 /// The part of the free memory that a pass may fill before it recomputes its activations.
 const FULL: f64 = 0.95;
 
+/// The token budgets of a run's passes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PassTokens {
+    pub training: usize,
+    /// `None` stands for the workload's limit.
+    pub scoring: Option<usize>,
+}
+
+impl PassTokens {
+    pub fn of_training(training: usize) -> PassTokens {
+        PassTokens { training, scoring: None }
+    }
+}
+
 impl Calls<'_> {
     /// The largest micro-batch, in tokens, that fits `free` bytes per device; the planner's default if none does.
     pub fn pass_tokens(&self, placement: &Placement, free: u64) -> usize {
@@ -25,15 +39,33 @@ impl Calls<'_> {
 
     /// The largest pass without a gradient, in tokens, that fits `free` bytes per device; the planner's default at least.
     pub fn scoring_tokens(&self, placement: &Placement, free: u64) -> usize {
-        let headroom = headroom(&self.memory_of(placement), free);
+        let placed = self.with_evals().filter_map(|call| Some((call, *placement.mesh(call.node)?)));
+        self.scoring_tokens_within(&placed.collect::<Vec<_>>(), &self.memory_of(placement), free)
+    }
+
+    /// The budgets that a run chooses for the meshes of the step's calls, if it has all of each device's memory.
+    pub(crate) fn budgets(&self, meshes: &[Mesh], occupancy: &Occupancy) -> PassTokens {
+        let memory = self.costs.cluster.device.memory;
+        let scoring = self.chooses_scoring_tokens().then(|| {
+            let placed = self.with_evals().zip(meshes.iter().copied().chain(self.eval_meshes(meshes)));
+            self.scoring_tokens_within(&placed.collect::<Vec<_>>(), occupancy, memory)
+        });
+        PassTokens { training: self.pass_tokens_of(meshes, occupancy, memory), scoring }
+    }
+
+    /// Whether the workload's limit on scoring passes is still the default, which a run raises if it can.
+    pub(crate) fn chooses_scoring_tokens(&self) -> bool {
+        self.costs.workload.limits.scoring == SCORING_TOKENS as f64
+    }
+
+    fn scoring_tokens_within(&self, placed: &[(&Call, Mesh)], occupancy: &Occupancy, free: u64) -> usize {
+        let headroom = headroom(occupancy, free, |range| range.held_in_scoring);
         let fits = |tokens: &usize| {
             let mut workload = self.costs.workload;
             workload.limits.scoring = *tokens as f64;
-            self.with_evals().all(|call| {
+            placed.iter().all(|(call, Mesh { layout, .. })| {
                 let work = workload.rescoring(call.node, call.longest).unwrap_or(call.longest);
-                let (Work::Score(batch, head), Some((model, Mesh { layout, .. }))) =
-                    (work, call.model.zip(placement.mesh(call.node)))
-                else {
+                let (Work::Score(batch, head), Some(model)) = (work, call.model) else {
                     return true;
                 };
 
@@ -41,16 +73,13 @@ impl Calls<'_> {
                 let full = Work::Score(Batch { prompts: (tokens * layout.dp) as f64, ..batch }, head);
                 let activations = memory::activation_bytes(&workload, model, full, layout, self.width(call))
                     .saturating_add(self.distribution_bytes(call, layout));
-                let reloaded = match layout.offload {
-                    Some(Offload::Host) => memory::static_memory(&workload, model, layout, Role::Read).weights,
-                    _ => 0,
-                };
                 // Larger passes would leave the stages of a pipeline idle for longer.
-                layout.pp == 1 && MARGIN * activations as f64 + reloaded as f64 <= headroom
+                layout.pp == 1 && MARGIN * activations as f64 <= headroom
             })
         };
 
-        self.sizes().find(fits).unwrap_or(0).max(SCORING_TOKENS as usize)
+        let default = SCORING_TOKENS as usize;
+        self.sizes().take_while(|tokens| *tokens > default).find(fits).unwrap_or(default)
     }
 
     /// The sizes that [`Calls::pass_tokens`] can choose where the planner's default fits, the largest first.
@@ -60,7 +89,7 @@ impl Calls<'_> {
 
     /// [`Calls::pass_tokens`] for the meshes of the step's calls and their occupancy.
     pub(crate) fn pass_tokens_of(&self, meshes: &[Mesh], occupancy: &Occupancy, free: u64) -> usize {
-        let headroom = headroom(occupancy, free);
+        let headroom = headroom(occupancy, free, |range| range.held_in_training);
         let fits = |tokens: &usize| {
             if *tokens <= MICRO_TOKENS {
                 return self.training_bytes(meshes, *tokens, |batch, _| batch) <= headroom;
@@ -75,7 +104,7 @@ impl Calls<'_> {
     /// Tokens of the largest training pass whose activations fit in `free` bytes per device. A prompt much longer than those
     /// that the plan was made for can exceed it.
     pub fn recompute_above(&self, placement: &Placement, free: u64) -> usize {
-        let headroom = FULL * headroom(&self.memory_of(placement), free);
+        let headroom = FULL * headroom(&self.memory_of(placement), free, |range| range.held_in_training);
         let meshes = self.meshes(placement);
         let fits = |tokens: usize| {
             let single_sequence = |_, layout: &Layout| Batch {
@@ -122,11 +151,8 @@ impl Calls<'_> {
     }
 }
 
-/// Bytes that the fullest device has left beside what is resident.
-fn headroom(occupancy: &Occupancy, free: u64) -> f64 {
-    let resident = occupancy
-        .ranges
-        .iter()
-        .map(|range| (range.memory.total() - range.memory.activations).saturating_add(range.overhead));
+/// Bytes that the fullest device has left beside what it has `held`.
+fn headroom(occupancy: &Occupancy, free: u64, held: fn(&RangeMemory) -> u64) -> f64 {
+    let resident = occupancy.ranges.iter().map(|range| held(range).saturating_add(range.overhead));
     free.saturating_sub(resident.max().unwrap_or(0)) as f64
 }

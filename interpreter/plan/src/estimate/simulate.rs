@@ -21,6 +21,7 @@ use crate::estimate::memory::{self, Memory, Role};
 use crate::estimate::overhead;
 use crate::estimate::overlap;
 pub use crate::estimate::overlap::Task;
+use crate::estimate::pass_size::PassTokens;
 use crate::estimate::reallocation_cost;
 use crate::estimate::rows::Rows;
 use crate::estimate::weight_sync_cost::WeightSyncForecast;
@@ -169,8 +170,8 @@ impl<'w> Calls<'w> {
         &self.rows[call]
     }
 
-    /// Seconds of a call on a mesh, with training micro-batches of at most `pass_tokens`.
-    pub(crate) fn seconds(&self, index: usize, mesh: &Mesh, pass_tokens: usize, logits: LogitsExchange) -> f64 {
+    /// Seconds of a call on a mesh.
+    pub(crate) fn seconds(&self, index: usize, mesh: &Mesh, tokens: PassTokens, logits: LogitsExchange) -> f64 {
         let call = &self.all[index];
         match (call.work, call.model) {
             (Work::Reward(seconds), _) => {
@@ -184,7 +185,12 @@ impl<'w> Calls<'w> {
                 if time.is_some_and(|time| time.is_per_rank) { seconds / machines as f64 } else { seconds }
             }
             (work, Some(model)) => {
-                let seconds = |work| self.costs.seconds((work, &self.rows[index]), model, mesh, pass_tokens, logits);
+                let mut costs = self.costs;
+                if let (Work::Score(..), Some(scoring)) = (work, tokens.scoring) {
+                    costs.workload.limits.scoring = scoring as f64;
+                }
+
+                let seconds = |work| costs.seconds((work, &self.rows[index]), model, mesh, tokens.training, logits);
                 let rescoring = self.costs.workload.rescoring(call.node, work);
                 let sync = WeightSyncForecast::of(self, call, mesh).unwrap_or_default();
                 sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(call, mesh)
@@ -195,6 +201,11 @@ impl<'w> Calls<'w> {
 
     /// The times of all tasks, with training micro-batches of at most `pass_tokens`.
     pub fn times(&self, pass_tokens: usize, logits: LogitsExchange) -> impl Times + '_ {
+        self.times_within(PassTokens::of_training(pass_tokens), logits)
+    }
+
+    /// The times of all tasks, with these budgets of their passes.
+    pub(crate) fn times_within(&self, pass_tokens: PassTokens, logits: LogitsExchange) -> impl Times + '_ {
         Estimates { calls: self, pass_tokens, logits }
     }
 
@@ -389,7 +400,7 @@ pub trait Times {
 /// The cost model's times.
 struct Estimates<'c> {
     calls: &'c Calls<'c>,
-    pass_tokens: usize,
+    pass_tokens: PassTokens,
     logits: LogitsExchange,
 }
 

@@ -315,6 +315,32 @@ fn offloaded_copy_stays_on_the_device_between_its_calls_and_is_reloaded_once() {
     });
 }
 
+#[test]
+fn forecast_scores_in_the_passes_that_a_run_chooses() {
+    let graph = graph(GRPO);
+    let placement = Placement::single(&graph);
+    with_calls(&graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
+        let mut sized = calls.costs;
+        sized.workload.limits.scoring = calls.scoring_tokens(&placement, sized.cluster.device.memory) as f64;
+
+        assert!(sized.workload.limits.scoring > PassLimits::OWN.scoring);
+        assert_eq!(Forecast::new(calls, &placement).spans, Forecast::new(&Calls::new(sized), &placement).spans);
+    });
+}
+
+#[test]
+fn training_passes_leave_room_for_reloaded_state_where_sampling_is_the_largest_call() {
+    let graph = reinforce(16384);
+    with_calls(&graph, shape(32, 4096), &cluster("2:h100-80g"), |calls| {
+        let longest_pass = |training: &str| {
+            let meshes = ["d2", training].map(|layout| Mesh { first: 0, layout: layout.parse().expect("a layout") });
+            let meshes = calls.all().iter().map(|call| call.node.0).zip(meshes).collect();
+            calls.recompute_above(&Placement { ranks: 2, machine: 2, calls: meshes }, calls.costs.cluster.device.memory)
+        };
+        assert_eq!(longest_pass("t2sprcoh"), longest_pass("t2sprc"));
+    });
+}
+
 /// A policy gradient on responses of at most `limit` tokens.
 fn reinforce(limit: usize) -> Graph {
     graph(&format!(

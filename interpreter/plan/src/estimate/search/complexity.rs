@@ -23,6 +23,8 @@ pub struct Structure {
     /// Shardings of models beyond their first, each of which needs its weights moved.
     moves: usize,
     offloads: usize,
+    /// Uses of `cp`, and of `micro`, which cannot adapt to the rows or to free memory.
+    rare_settings: usize,
     devices: usize,
 }
 
@@ -30,8 +32,14 @@ impl Complexity {
     pub fn of(space: &Space, plan: &[Mesh]) -> Complexity {
         let all = space.calls.all();
         let devices = used_ranks(plan);
-        let mut structure =
-            Structure { scale: devices.next_power_of_two(), pipelines: 0, moves: 0, offloads: 0, devices };
+        let mut structure = Structure {
+            scale: devices.next_power_of_two(),
+            pipelines: 0,
+            moves: 0,
+            offloads: 0,
+            rare_settings: 0,
+            devices,
+        };
         let mut details = 0;
 
         for (index, &call) in space.model_calls.iter().enumerate() {
@@ -43,15 +51,13 @@ impl Complexity {
             structure.pipelines += usize::from(layout.pp > 1);
             structure.moves += usize::from(of_model.peek().is_some() && of_model.all(is_unlike));
             structure.offloads += usize::from(layout.offload.is_some());
+            structure.rare_settings += usize::from(layout.cp > 1) + usize::from(layout.micro.is_some());
 
             let usual = space::usual(space.calls, &all[call], layout);
             let weighted = [
                 (2, earlier().all(|other| plan[other].ranks() != mesh.ranks())),
                 (1, earlier().all(is_unlike)),
                 (1, layout.tp > 1),
-                (3, layout.cp > 1),
-                // A fixed `micro` cannot adapt to the rows or to free memory.
-                (4, layout.micro.is_some()),
                 (2, layout.decode.is_some()),
                 (2, layout.zero != usual.zero),
                 (2, layout.sp != usual.sp),

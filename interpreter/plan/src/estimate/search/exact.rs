@@ -47,7 +47,7 @@ pub fn lower_bound(climb: &mut Climb, work: usize) -> f64 {
 }
 
 /// The meshes of a call with their fastest settings and their seconds, the fastest first. On many devices, only the best of each
-/// range that the local search has tried.
+/// range that the local search has tried, mostly with the usual settings; the bound is then an estimate.
 fn options(climb: &Climb, call: usize) -> Vec<(f64, Mesh)> {
     let Climb { space, prices, .. } = *climb;
     let ranks = space.ranks();
@@ -65,6 +65,9 @@ fn options(climb: &Climb, call: usize) -> Vec<(f64, Mesh)> {
 
     let timed = |mesh: Mesh| (prices.call(call, &mesh), mesh);
     let fastest = |mesh: Mesh| {
+        if ranks > MAX_RANKS && mesh.layout.ranks() < ranks {
+            return timed(mesh);
+        }
         space.settings.choices[call].iter().flatten().fold(timed(mesh), |best, setting| {
             let other = timed(Mesh { layout: setting.applied(best.1.layout), ..mesh });
             if other.0 < best.0 && other.1.shards_like(&mesh) { other } else { best }

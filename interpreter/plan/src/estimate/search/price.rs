@@ -10,6 +10,8 @@ use rlhf_graph::ModelId;
 use super::fit::{Capacity, Lack};
 use super::settings::MAX_DECODE;
 use super::space::{self, Memo};
+use crate::estimate::memory::SCORING_TOKENS;
+use crate::estimate::pass_size::PassTokens;
 use crate::estimate::simulate::{self, Calls, Times};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh};
@@ -21,15 +23,18 @@ use crate::logits::LogitsExchange;
 const MEMORY_WORK: usize = 12;
 /// The work of estimating the time of a call or a transfer.
 const ESTIMATE_WORK: usize = 30;
-/// Responses that are divided into passes or decode steps for one unit of work.
-const RESPONSES_PER_WORK: usize = 2;
+/// The work of assigning a response to a pass or to decode steps.
+const RESPONSE_WORK: usize = 1;
+
+/// Tokens of the passes by which layouts are rated.
+const TYPICAL_TOKENS: usize = 8192;
 
 /// The prices of all plans.
 pub struct Prices<'c> {
     calls: &'c Calls<'c>,
     capacity: Capacity,
     plans: Memo<Vec<Mesh>, Result<f64, Lack>>,
-    /// Times by call, mesh, tokens of a training micro-batch and exchange of logits.
+    /// Times by call, mesh, tokens of a pass and exchange of logits.
     seconds: Memo<(usize, Mesh, usize, LogitsExchange), f64>,
     least_seconds: Memo<(usize, Mesh), f64>,
     reshard_seconds: Memo<(ModelId, Mesh, Mesh), f64>,
@@ -61,7 +66,7 @@ impl<'c> Prices<'c> {
         self.work.set(self.work.get() + work);
     }
 
-    /// A call's relaxed time on a mesh that might fit, and its layout, in which a GPU decodes all its responses together.
+    /// A call's typical time on a mesh that might fit, and its layout, in which a GPU decodes all its responses together.
     pub fn rate(&self, call: usize, mut mesh: Mesh) -> Option<(f64, Layout)> {
         self.charge(ESTIMATE_WORK);
         if space::least_memory(self.calls, call, &mesh.layout) > self.capacity.device {
@@ -75,7 +80,7 @@ impl<'c> Prices<'c> {
                 mesh.layout.decode = Some((responses as usize).min(MAX_DECODE).next_power_of_two());
             }
         }
-        Some((self.call(call, &mesh), mesh.layout))
+        Some((self.seconds(call, &mesh, self.budgets(&mesh, TYPICAL_TOKENS), LogitsExchange::AllToAll), mesh.layout))
     }
 
     /// Seconds of an iteration if memory were unlimited.
@@ -104,7 +109,7 @@ impl<'c> Prices<'c> {
         let price = if lack.total() > 0.0 {
             Err(lack)
         } else {
-            let pass_tokens = self.calls.pass_tokens_of(plan, &occupancy, cluster.device.memory);
+            let pass_tokens = self.calls.budgets(plan, &occupancy);
             let times = WithinMemory { prices: self, pass_tokens, logits: occupancy.logits };
             Ok(simulate::length(&self.calls.run(&occupancy.effective, &times)))
         };
@@ -112,8 +117,14 @@ impl<'c> Prices<'c> {
         price
     }
 
-    /// Seconds of a call with training micro-batches of `pass_tokens`.
-    fn seconds(&self, index: usize, mesh: &Mesh, pass_tokens: usize, logits: LogitsExchange) -> f64 {
+    /// The budgets of a call on a mesh, where memory allows passes of `tokens`. A pipeline scores in passes of the default size.
+    fn budgets(&self, mesh: &Mesh, tokens: usize) -> PassTokens {
+        let scoring = if mesh.layout.pp == 1 { tokens } else { SCORING_TOKENS as usize };
+        PassTokens { training: tokens, scoring: self.calls.chooses_scoring_tokens().then_some(scoring) }
+    }
+
+    /// Seconds of a call with these budgets.
+    fn seconds(&self, index: usize, mesh: &Mesh, tokens: PassTokens, logits: LogitsExchange) -> f64 {
         let calls = self.calls;
         let call = &calls.all()[index];
         let layout = mesh.layout;
@@ -121,7 +132,11 @@ impl<'c> Prices<'c> {
 
         // Reset the arguments that do not affect this call, so that they share one cache entry.
         let mesh = Mesh { first: space::equivalent_first(calls.costs.cluster, &mesh.ranks()), layout };
-        let pass_tokens = if call.trains() && layout.micro.is_none() { pass_tokens } else { 1 };
+        let pass_tokens = match (call.work, layout.micro) {
+            (Work::Train(..), None) => tokens.training,
+            (Work::Score(..), None) => tokens.scoring.unwrap_or(0),
+            _ => 0,
+        };
         let logits = if calls.exchanges_logits(call, &mesh) { logits } else { LogitsExchange::default() };
 
         *self.seconds.borrow_mut().entry((index, mesh, pass_tokens, logits)).or_insert_with(|| {
@@ -130,18 +145,18 @@ impl<'c> Prices<'c> {
             if self.divisions.borrow_mut().insert(division, ()).is_none() {
                 // Only the slowest replicas' sampling is simulated.
                 let replicas = if matches!(call.work, Work::Generate(_)) { layout.dp } else { 1 };
-                self.charge(calls.rows(index).priced_responses() / replicas / RESPONSES_PER_WORK);
+                self.charge(calls.rows(index).priced_responses() / replicas * RESPONSE_WORK);
             }
             self.charge(ESTIMATE_WORK);
-            calls.seconds(index, &mesh, pass_tokens, logits)
+            calls.seconds(index, &mesh, tokens, logits)
         })
     }
 }
 
-/// The times with the training micro-batches and the exchange of logits that a plan's memory allows.
+/// The times with the passes and the exchange of logits that a plan's memory allows.
 struct WithinMemory<'p> {
     prices: &'p Prices<'p>,
-    pass_tokens: usize,
+    pass_tokens: PassTokens,
     logits: LogitsExchange,
 }
 
@@ -164,7 +179,9 @@ impl Times for Prices<'_> {
             let is_pipelined = mesh.layout.pp > 1 && self.calls.all()[call].trains();
             let sizes = self.calls.pass_sizes().take(if is_pipelined { usize::MAX } else { 1 });
             let exchanges = [LogitsExchange::AllGather, LogitsExchange::AllToAll];
-            let times = sizes.flat_map(|tokens| exchanges.map(|logits| self.seconds(call, mesh, tokens, logits)));
+            let times = sizes.flat_map(|tokens| {
+                exchanges.map(|logits| self.seconds(call, mesh, self.budgets(mesh, tokens), logits))
+            });
             times.fold(f64::INFINITY, f64::min)
         })
     }

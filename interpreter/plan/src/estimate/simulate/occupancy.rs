@@ -81,6 +81,10 @@ pub struct RangeMemory {
     pub offloaded: u64,
     /// The largest call.
     pub largest: Option<NodeId>,
+    /// Bytes of weights, gradients and optimizer state during a training pass at most, with those that are reloaded then.
+    pub(crate) held_in_training: u64,
+    /// The same during a scoring pass.
+    pub(crate) held_in_scoring: u64,
 }
 
 /// A weight copy on a mesh.
@@ -157,15 +161,19 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
 impl Calls<'_> {
     /// Peak memory, given the meshes of the step's calls; evaluations take the same meshes.
     pub fn memory(&self, meshes: &[Mesh]) -> Occupancy {
+        self.occupancy(meshes, &self.eval_meshes(meshes).collect::<Vec<_>>())
+    }
+
+    /// The meshes that the evaluations' calls take from those of the step.
+    pub(crate) fn eval_meshes(&self, meshes: &[Mesh]) -> impl Iterator<Item = Mesh> {
         let graph = self.costs.workload.graph;
-        let evals = self.evals.iter().map(|eval| match eval.similar_call {
+        self.evals.iter().map(move |eval| match eval.similar_call {
             Some(index) => {
                 let Mesh { first, layout } = meshes[index];
                 placement::mesh(&graph.dag.node(eval.call.node).kind, first, layout)
             }
             None => eval.standalone_mesh,
-        });
-        self.occupancy(meshes, &evals.collect::<Vec<_>>())
+        })
     }
 
     /// Peak memory under a placement.
@@ -280,17 +288,13 @@ impl Calls<'_> {
                 continue;
             };
             let copy = copies.iter().position(|c| c.serves(call, mesh));
+            let passes = workload.rescoring(call.node, call.longest).unwrap_or(call.longest);
             let mut need = CallMemory {
+                passes,
                 call: call.node,
                 devices: mesh.ranks(),
-                activations: memory::activation_bytes(
-                    workload,
-                    model,
-                    workload.rescoring(call.node, call.longest).unwrap_or(call.longest),
-                    &mesh.layout,
-                    self.width(call),
-                )
-                .saturating_add(self.distribution_bytes(call, &mesh.layout)),
+                activations: memory::activation_bytes(workload, model, passes, &mesh.layout, self.width(call))
+                    .saturating_add(self.distribution_bytes(call, &mesh.layout)),
                 reloaded: self.reloaded(placed, index),
                 frees_gradients: false,
             };
@@ -543,6 +547,8 @@ struct CallMemory {
     activations: u64,
     /// Offloaded state that is reloaded for the call.
     reloaded: Memory,
+    /// The passes that the call runs.
+    passes: Work,
     /// Whether gradient buffers are released during the call. They are zeros between updates.
     frees_gradients: bool,
 }
@@ -553,6 +559,7 @@ impl CallMemory {
         let buffers = sync.buffers(devices.start, cluster);
         (buffers > 0).then(|| CallMemory {
             call: self.call,
+            passes: self.passes,
             devices: devices.clone(),
             activations: buffers,
             reloaded: if self.devices.contains(&devices.start) { self.reloaded } else { Memory::default() },
@@ -577,13 +584,29 @@ fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
         memory.adapters += copy.memory.adapters;
         offloaded += copy.offloaded.total();
     }
-    RangeMemory { devices, memory, overhead: 0, startup: 0, offloaded, largest: None }
+    RangeMemory {
+        devices,
+        memory,
+        overhead: 0,
+        startup: 0,
+        offloaded,
+        largest: None,
+        held_in_training: 0,
+        held_in_scoring: 0,
+    }
 }
 
 impl RangeMemory {
     /// Adds the call on these devices that needs most beyond the resident memory.
     fn add_largest(&mut self, needs: &[CallMemory]) {
         let on_devices = needs.iter().filter(|need| need.devices.contains(&self.devices.start));
+        let held = |is_kind: fn(Work) -> bool| {
+            let reloaded = on_devices.clone().filter(|need| is_kind(need.passes)).map(|need| need.reloaded.total());
+            self.memory.total().saturating_add(reloaded.max().unwrap_or(0))
+        };
+        self.held_in_training = held(|work| matches!(work, Work::Train(..)));
+        self.held_in_scoring = held(|work| matches!(work, Work::Score(..)));
+
         let extra_bytes = on_devices.map(|need| (need, need.activations.saturating_sub(need.freed(&self.memory))));
         if let Some((need, activations)) =
             extra_bytes.max_by_key(|(need, activations)| activations.saturating_add(need.reloaded.total()))
