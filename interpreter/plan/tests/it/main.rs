@@ -4,3 +4,4 @@ mod lists;
 mod reallocate;
 mod scale;
 mod search;
+mod search_properties;
