@@ -1,15 +1,21 @@
 //! Memory as `/proc` and the cgroup report it.
 
-/// The smaller of the available memory and the cgroup's remaining limit.
+use super::cgroup;
+
+/// The available memory, capped by what the limits of this process's cgroups leave.
 pub fn available() -> Option<u64> {
-    let free = field_bytes(&read("/proc/meminfo")?, "MemAvailable:")?;
-    Some(free.min(cgroup_available().unwrap_or(u64::MAX)))
+    Some(cgroup::limits().iter().map(|limit| limit.available).fold(available_on_machine()?, u64::min))
 }
 
-/// The total memory, capped by the cgroup's limit.
+/// The memory that the machine can provide without swapping, whatever the limits of this process.
+pub fn available_on_machine() -> Option<u64> {
+    field_bytes(&read("/proc/meminfo")?, "MemAvailable:")
+}
+
+/// The total memory, capped by the limits of this process's cgroups.
 pub fn total() -> Option<u64> {
     let total = field_bytes(&read("/proc/meminfo")?, "MemTotal:")?;
-    Some(total.min(cgroup_limit().unwrap_or(u64::MAX)))
+    Some(cgroup::limits().iter().map(|limit| limit.total).fold(total, u64::min))
 }
 
 /// The resident memory of this process.
@@ -36,21 +42,6 @@ fn field_bytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kilobytes * 1024)
-}
-
-fn cgroup_limit() -> Option<u64> {
-    read("/sys/fs/cgroup/memory.max")?.trim().parse().ok()
-}
-
-fn cgroup_available() -> Option<u64> {
-    let used: u64 = read("/sys/fs/cgroup/memory.current")?.trim().parse().ok()?;
-
-    // The page cache counts as used but is reclaimed on demand.
-    let stat = read("/sys/fs/cgroup/memory.stat").unwrap_or_default();
-    let cache = stat.lines().find_map(|line| line.strip_prefix("inactive_file "));
-    let cache: u64 = cache.and_then(|bytes| bytes.trim().parse().ok()).unwrap_or(0);
-
-    Some(cgroup_limit()?.saturating_sub(used.saturating_sub(cache)))
 }
 
 #[cfg(test)]

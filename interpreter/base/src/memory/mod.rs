@@ -1,14 +1,16 @@
 //! Memory of this machine and of this process, in bytes; `None` where the system does not report it.
 
 #[cfg(target_os = "linux")]
+mod cgroup;
+#[cfg(target_os = "linux")]
 mod linux;
 #[cfg(any(test, not(target_os = "linux")))]
 mod portable;
 
 #[cfg(target_os = "linux")]
-pub use linux::{available, peak_resident, resident, total};
+pub use linux::{available, available_on_machine, peak_resident, resident, total};
 #[cfg(not(target_os = "linux"))]
-pub use portable::{available, peak_resident, resident, total};
+pub use portable::{available, available as available_on_machine, peak_resident, resident, total};
 
 /// The limit on the address space of this process and of each of its children: `ulimit -v`.
 pub fn address_space_limit() -> Option<u64> {
