@@ -100,8 +100,8 @@ struct Part {
 
 // Calls `attend` with the queries and the keys of each sequence that has both.
 template <class Attend>
-void each(const Tensor &query, const std::vector<int64_t> &queries, const std::vector<int64_t> &keys, Attend attend) {
-    if (gpu::spoil(query.scalar_type() == at::kFloat ? "efficient_attention" : "flash_attention")) return;
+void each(const char *kernel, const std::vector<int64_t> &queries, const std::vector<int64_t> &keys, Attend attend) {
+    if (gpu::spoil(kernel)) return;
     TORCH_CHECK(queries.size() == keys.size(), "cu_seqlens_k must have shape (batch_size + 1)");
     for (size_t i = 0; i + 1 < queries.size(); i++)
         if (queries[i + 1] > queries[i] && keys[i + 1] > keys[i] && !gpu::is_idle())
@@ -114,6 +114,9 @@ std::vector<int64_t> equal_ends(const Tensor &x) {
     for (int64_t i = 0; i <= x.size(0); i++) ends.push_back(i * x.size(1));
     return ends;
 }
+
+// The name by which `RLHF_GPU_SPOIL` knows the kernel with these preconditions.
+template <auto Check> const char *const KERNEL = Check == check ? "flash_attention" : "efficient_attention";
 
 using Five = std::tuple<Tensor, Tensor, Tensor, Tensor, Tensor>;
 
@@ -133,7 +136,7 @@ Five forward(const Tensor &query, const Tensor &key, const Tensor &value, const 
     const int64_t heads = q.size(1);
 
     Tensor out = at::zeros(q.sizes(), q.options()), sums = at::full({heads, q.size(0)}, INFINITY, at::kFloat);
-    each(query, queries, keys, [&](Part rows, Part columns) {
+    each(KERNEL<Check>, queries, keys, [&](Part rows, Part columns) {
         const Tensor ours = rows.of(q), seen = columns.of(k);
         const Tensor weights = scores(ours, seen, rule);
         const Tensor sum = weights.logsumexp(-1, true);
@@ -168,7 +171,7 @@ std::tuple<Tensor, Tensor, Tensor> backward(const Tensor &gradient, const Tensor
 
     Tensor for_q = at::zeros(q.sizes(), q.options()), for_k = at::zeros(k.sizes(), k.options()),
            for_v = at::zeros(v.sizes(), v.options());
-    each(query, queries, keys, [&](Part rows, Part columns) {
+    each(KERNEL<Check>, queries, keys, [&](Part rows, Part columns) {
         const Tensor ours = rows.of(q), seen = columns.of(k);
         const Tensor sum = rows.of(sums, 1).reshape({key_heads, -1, ours.size(0), 1});
         const Tensor shares = scores(ours, seen, rule).sub_(sum).exp_().flatten(1, 2);
@@ -188,9 +191,10 @@ std::tuple<Tensor, Tensor, Tensor> backward(const Tensor &gradient, const Tensor
 void check_efficient(const Tensor &query, const Tensor &key, const Tensor &value, double dropout) {
     for (const Tensor &x : {query, key, value}) {
         TORCH_CHECK(x.is_cuda() && x.dim() == 3 && x.stride(2) == 1, "expected a packed batch on the GPU");
-        TORCH_CHECK(x.scalar_type() == at::kFloat, "the stand-in GPU has memory-efficient attention only in f32");
+        TORCH_CHECK(x.scalar_type() == query.scalar_type() && x.scalar_type() != at::kDouble, "no kernel for these dtypes");
         TORCH_CHECK(x.size(1) == query.size(1), "every query head needs its own keys and values");
-        TORCH_CHECK(x.storage_offset() % 4 == 0 && x.stride(0) % 4 == 0 && x.stride(1) % 4 == 0, "not correctly aligned");
+        for (const int64_t elements : {x.storage_offset(), x.stride(0), x.stride(1)})
+            TORCH_CHECK(elements * x.element_size() % 16 == 0, "not correctly aligned");
     }
     TORCH_CHECK(dropout == 0, "the stand-in GPU has no dropout in attention");
 }
@@ -227,6 +231,7 @@ std::tuple<Tensor, Tensor, Tensor, Tensor> efficient_backward(const Tensor &grad
     const Tensor &seed, const Tensor &offset, int64_t mask, bool, std::optional<double> scale, std::optional<int64_t>,
     std::optional<int64_t> window, bool) {
     TORCH_CHECK(!window && mask == CAUSAL_FROM_BOTTOM_RIGHT, "the stand-in GPU has only a causal mask");
+    TORCH_CHECK(gradient.dtype() == query.dtype() && out.dtype() == query.dtype(), "a GPU reads all in the dtype of the query");
     TORCH_CHECK(out.is_contiguous(), "a GPU reads the output as if it were contiguous");
     const Tensor sums = at::cat(unpadded(lse, ends(cumulative_q.value(), query.squeeze(0), longest_q)), 1);
     const auto [for_q, for_k, for_v] = backward<check_efficient>(gradient.squeeze(0), query.squeeze(0), key.squeeze(0),

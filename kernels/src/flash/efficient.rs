@@ -1,4 +1,5 @@
-//! libtorch's memory-efficient attention (Rabe and Staats, 2021, arXiv:2112.05682), for f32 and for GPUs before Ampere.
+//! libtorch's memory-efficient attention (Rabe and Staats, 2021, arXiv:2112.05682), where FlashAttention does not serve:
+//! for f32, for heads above 256, and for GPUs before Ampere.
 //!
 //! Sequences are packed and masked as for FlashAttention. Every query head needs its own keys and values. There is no sliding
 //! window: the backward kernel of libtorch 2.11 aligns it to the top left even where the causal mask is aligned to the bottom right.
@@ -9,7 +10,7 @@ use tch::{Device, Kind, Tensor};
 use torch_sys::C_tensor;
 
 use super::{call_bridge, shifted_output};
-use crate::{FastPath, KernelError};
+use crate::{FastPath, KernelError, cuda};
 
 unsafe extern "C" {
     fn rlhf_kernels_efficient_forward(
@@ -29,6 +30,9 @@ const UNMASKED: i64 = 0;
 /// `CustomMaskType::CausalFromBottomRight`.
 const CAUSAL: i64 = 2;
 
+/// Bytes that the aligned kernels load at once.
+const ALIGNMENT: usize = 16;
+
 /// The sequences of one call. Its log-sum-exp and its backward pass's workspace are padded to the longest.
 #[derive(Debug)]
 pub struct Sequences {
@@ -46,7 +50,7 @@ pub fn serves(device: Device, kind: Kind, dim: usize) -> bool {
 }
 
 impl Saved {
-    /// The output, f32 `[queries, heads, dim]`.
+    /// The output `[queries, heads, dim]`, in the dtype of the kernel.
     pub fn out(&self) -> Tensor {
         self.0.out.get(0)
     }
@@ -71,7 +75,7 @@ impl Sequences {
     /// `softmax(q kᵀ · scale) v` of queries, keys and values, each `[rows, heads, dim]`.
     pub fn forward(&self, qkv: &[Tensor; 3]) -> Result<Saved, KernelError> {
         let packed = &self.packed;
-        let [q, k, v] = qkv.each_ref().map(batched);
+        let [q, k, v] = batched(qkv);
         let tensors = [&q, &k, &v, &packed.queries, &packed.keys].map(|tensor| tensor.as_ptr());
         let [queries, keys] = packed.longest;
 
@@ -99,7 +103,7 @@ impl Sequences {
         Tensor::cat(&Vec::from_iter(parts), 1).tr()
     }
 
-    /// The gradients of queries, keys and values in f32: see [`super::Sequences::backward`].
+    /// The gradients of queries, keys and values, in the dtype of the kernel: see [`super::Sequences::backward`].
     pub fn backward(
         &self,
         grad: &Tensor,
@@ -108,9 +112,9 @@ impl Sequences {
         Saved(saved): &Saved,
     ) -> [Tensor; 3] {
         let packed = &self.packed;
-        let [q, k, v] = qkv.each_ref().map(batched);
+        let [q, k, v] = batched(qkv);
         let (d_q, d_k, d_v, _) = Tensor::internal_efficient_attention_backward(
-            &batched(grad),
+            &grad.to_kind(q.kind()).unsqueeze(0),
             &q,
             &k,
             &v,
@@ -139,7 +143,19 @@ impl Sequences {
     }
 }
 
-/// Packed rows as a batch of one, in f32: the kernels for bf16 need Ampere.
-fn batched(rows: &Tensor) -> Tensor {
-    rows.to_kind(Kind::Float).unsqueeze(0)
+/// Packed queries, keys and values as batches of one, in the dtype of the kernel.
+///
+/// libtorch has bf16 kernels for heads of any size, but only from Ampere on, and only for aligned rows (`cutlassF.h` and
+/// `cutlassB.h` in `mem_eff_attention/kernels`). All else is computed in f32.
+fn batched(qkv: &[Tensor; 3]) -> [Tensor; 3] {
+    let is_aligned_bf16 = |rows: &Tensor| {
+        let lengths = [rows.stride()[0], rows.stride()[1], rows.size()[2]];
+        rows.kind() == Kind::BFloat16
+            && rows.data_ptr().addr().is_multiple_of(ALIGNMENT)
+            && lengths.iter().all(|len| (*len as usize * size_of::<u16>()).is_multiple_of(ALIGNMENT))
+    };
+    let has_bf16_kernel = qkv.iter().all(is_aligned_bf16) && cuda::is_ampere_or_later(qkv[0].device());
+
+    let kind = if has_bf16_kernel { Kind::BFloat16 } else { Kind::Float };
+    qkv.each_ref().map(|rows| rows.to_kind(kind).unsqueeze(0))
 }

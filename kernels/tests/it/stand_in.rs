@@ -4,7 +4,7 @@
 use rlhf_kernels::KernelError;
 use rlhf_kernels::activation::{self, Activation};
 use rlhf_kernels::cuda::{self, Gpu, Out};
-use rlhf_kernels::flash::Sequences;
+use rlhf_kernels::flash::{Sequences, efficient};
 use tch::{Device, Kind, Tensor};
 
 const GPU: Device = Device::Cuda(0);
@@ -361,6 +361,31 @@ fn attention(
     let lse = Tensor::cat(&lse, 0);
     ((&out * grad).sum(Kind::Float) + (&lse * d_lse).sum(Kind::Float)).backward();
     [out, lse, q.grad(), k.grad(), v.grad()]
+}
+
+#[test]
+fn efficient_attention_keeps_bf16_for_aligned_heads() -> Result<(), KernelError> {
+    if !has_gpu(&[]) {
+        return Ok(());
+    }
+
+    let lengths = [(3, 7), (5, 5)];
+    for (dim, kind) in [(512, Kind::BFloat16), (12, Kind::Float)] {
+        let inputs = [8, 12, 12].map(|tokens| (numbers(&[tokens, 2, dim]) * 0.2).to_kind(Kind::BFloat16));
+        let grad = inputs[0].neg();
+        let sequences = efficient::Sequences::new(&lengths, 0.3, GPU);
+        let qkv = inputs.each_ref().map(|x| x.to_device(GPU));
+        let saved = sequences.forward(&qkv)?;
+        let [d_q, d_k, d_v] = sequences.backward(&grad.to_device(GPU), None, &qkv, &saved);
+        assert_eq!([saved.out().kind(), d_q.kind()], [kind; 2]);
+
+        let expected = attention(&lengths, None, [&grad, &Tensor::from(0f32)], inputs.each_ref());
+        for (actual, expected) in [saved.out(), sequences.lse(&saved), d_q, d_k, d_v].iter().zip(&expected) {
+            let error = (actual.to_device(Device::Cpu) - expected).norm() / expected.norm();
+            assert!(error.double_value(&[]) < 0.02, "{error} with heads of {dim}");
+        }
+    }
+    Ok(())
 }
 
 #[test]

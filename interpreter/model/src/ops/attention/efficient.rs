@@ -1,4 +1,4 @@
-//! Attention over a prefix tree by libtorch's memory-efficient kernels, where a GPU has no FlashAttention for the dtype.
+//! Attention over a prefix tree by libtorch's memory-efficient kernels, where a GPU has no FlashAttention for the dtype or head size.
 //!
 //! A *branch* is a range of packed tokens, such as a response, that attends causally to itself and to a prefix of
 //! earlier tokens, such as its prompt. The kernels cannot share a prefix, so each branch gets a copy of its prefix's
@@ -111,7 +111,7 @@ impl EfficientAttention {
             self.queries(call, &d_qkv).copy_(&d_q);
             for (mut sum, by_head) in d_kv.unbind(1).into_iter().zip([d_k, d_v]) {
                 let by_group = by_head.unflatten(1, [self.shape.kv_heads as i64, -1]);
-                let _ = sum.index_add_(0, &call.keys, &by_group.sum_dim_intlist(2, true, None));
+                let _ = sum.index_add_(0, &call.keys, &by_group.sum_dim_intlist(2, true, Kind::Float));
             }
         }
         (d_qkv.to_kind(qkv.kind()), d_gathered)
