@@ -14,6 +14,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <numeric>
 #include <random>
 #include <string>
 #include <thread>
@@ -29,6 +30,7 @@
 #include <c10/util/Half.h>
 
 #include "device.h"
+#include "launch_order.h"
 #include "link.h"
 
 extern "C" int cuCtxGetDevice(int *device);
@@ -76,6 +78,8 @@ struct alignas(64) Seat {
     std::atomic<size_t> shown, seen;
     std::atomic<bool> taken, here, leaves;
     char gpu[16];
+    // The member in the record of launches: its GPU and its process.
+    char name[48];
     Shown call;
     alignas(64) char data[ROOM];
 };
@@ -132,8 +136,27 @@ struct Members {
     std::atomic<bool> aborted = false;
     // Rounds of showing and seeing that are over.
     size_t rounds = 0;
+    // The random part of the communicator's id.
+    std::string name;
+    // The operations so far, by kind and members.
+    std::map<std::pair<std::string, std::vector<int>>, size_t> launched;
 
     ~Members() { munmap(seats, shared_bytes(size)); }
+
+    // The next operation of a kind among the members at these places.
+    gpu::launch_order::Operation next(const std::string &kind, const std::vector<int> &places) {
+        gpu::launch_order::Operation operation{kind + "#" + std::to_string(++launched[{kind, places}]) + "@" + name};
+        for (const int member : places) {
+            operation.name += "." + std::to_string(member);
+            operation.members.push_back(seats[member].name);
+        }
+        return operation;
+    }
+
+    void record(const std::vector<gpu::launch_order::Operation> &operations) const {
+        const std::string conflict = gpu::launch_order::record(seats[place].name, operations);
+        if (!conflict.empty()) die(conflict);
+    }
 
     template <typename Until> void wait(Until until) const {
         for (int turns = 0; !until(); turns++) {
@@ -328,6 +351,20 @@ template <typename Work> Result run(ncclComm *communicator, gpu::Stream *stream,
     return groups > 0 ? SUCCESS : finish();
 }
 
+// A slowed GPU pauses after one of this many launches. Collectives are far more frequent than messages.
+constexpr unsigned COLLECTIVES_PER_PAUSE = 32, MESSAGES_PER_PAUSE = 3;
+
+// `run` for an operation of all members.
+template <typename Work> Result collective(const char *kind, ncclComm *communicator, gpu::Stream *stream, Work work) {
+    return run(communicator, stream, [=](Members &members) {
+        std::vector<int> places(members.size);
+        std::iota(places.begin(), places.end(), 0);
+        members.record({members.next(kind, places)});
+        work(members);
+        gpu::launch_order::pause_if_slowed(members.device, COLLECTIVES_PER_PAUSE);
+    });
+}
+
 // Adds a message to those of its communicator in this group call.
 Result post(ncclComm *communicator, gpu::Stream *stream, Message message) {
     const Members &members = *communicator->members;
@@ -341,9 +378,15 @@ Result post(ncclComm *communicator, gpu::Stream *stream, Message message) {
     }
     const auto all = messages[communicator] = std::make_shared<std::vector<Message>>(1, message);
     return run(communicator, stream, [all](Members &members) {
-        for (const Message &one : *all)
+        std::vector<gpu::launch_order::Operation> operations;
+        for (const Message &one : *all) {
             access(members, one.sends ? "ncclSend" : "ncclRecv", one.data, one.bytes, one.sends ? Use::Read : Use::Write);
+            const auto ends = one.sends ? std::vector{members.place, one.peer} : std::vector{one.peer, members.place};
+            operations.push_back(members.next("message", ends));
+        }
+        members.record(operations);
         members.exchange(*all);
+        gpu::launch_order::pause_if_slowed(members.device, MESSAGES_PER_PAUSE);
     });
 }
 
@@ -397,6 +440,8 @@ Result ncclCommInitRankConfig(ncclComm **communicator, int size, Id id, int plac
     Seat &own = members->seats[place];
     if (own.taken.exchange(true)) die("two members at place " + std::to_string(place));
     cuDeviceGetUuid_v2(own.gpu, members->device);
+    std::snprintf(own.name, sizeof own.name, "gpu%d/pid%d", members->device, getpid());
+    members->name = std::string(id.name).substr(std::string(id.name).rfind('-') + 1);
     own.here = true;
     members->wait_for_all([](Seat &seat) { return seat.here.load(); });
     shm_unlink(id.name);
@@ -464,7 +509,7 @@ const char *ncclGetLastError(ncclComm *) { return last_error.c_str(); }
 
 Result ncclAllReduce(const char *from, char *to, size_t count, int type, int reduction, ncclComm *communicator,
     gpu::Stream *stream) {
-    return run(communicator, stream, [=](Members &members) {
+    return collective(__func__, communicator, stream, [=](Members &members) {
         access(members, "ncclAllReduce", from, count * width(type), Use::Read);
         access(members, "ncclAllReduce", to, count * width(type), Use::Write);
         reduce_any(members, {"all_reduce", type, reduction, 0, count}, from, to, -1);
@@ -475,7 +520,7 @@ Result ncclAllReduce(const char *from, char *to, size_t count, int type, int red
 
 Result ncclReduceScatter(const char *from, char *to, size_t count, int type, int reduction, ncclComm *communicator,
     gpu::Stream *stream) {
-    return run(communicator, stream, [=](Members &members) {
+    return collective(__func__, communicator, stream, [=](Members &members) {
         const size_t part = count * width(type);
         access(members, "ncclReduceScatter", from, part * members.size, Use::Read);
         access(members, "ncclReduceScatter", to, part, Use::Write);
@@ -486,7 +531,7 @@ Result ncclReduceScatter(const char *from, char *to, size_t count, int type, int
 
 Result ncclBroadcast(const char *from, char *to, size_t count, int type, int root, ncclComm *communicator,
     gpu::Stream *stream) {
-    return run(communicator, stream, [=](Members &members) {
+    return collective(__func__, communicator, stream, [=](Members &members) {
         const size_t bytes = count * width(type);
         const bool gives = members.place == root;
         if (gives) access(members, "ncclBroadcast", from, bytes, Use::Read);
@@ -499,7 +544,7 @@ Result ncclBroadcast(const char *from, char *to, size_t count, int type, int roo
 }
 
 Result ncclAllGather(const char *from, char *to, size_t count, int type, ncclComm *communicator, gpu::Stream *stream) {
-    return run(communicator, stream, [=](Members &members) {
+    return collective(__func__, communicator, stream, [=](Members &members) {
         const size_t part = count * width(type);
         access(members, "ncclAllGather", from, part, Use::Read);
         access(members, "ncclAllGather", to, part * members.size, Use::Write);
