@@ -135,6 +135,9 @@ pub enum Combine {
 ///
 /// Calls on CPU tensors block. Calls on GPU tensors return once they are enqueued on the current stream: later libtorch ops see
 /// the result, and only [`Group::synchronize`] waits for it.
+///
+/// NCCL needs one order of launches on all GPUs, across all groups. So one thread makes a rank's calls on GPU tensors, in an order
+/// that would not deadlock if each call, a send too, blocked until its peers made theirs.
 pub trait Group: std::fmt::Debug {
     /// This rank's group rank: its index among the members.
     fn group_rank(&self) -> usize;
@@ -203,10 +206,13 @@ pub trait Group: std::fmt::Debug {
     /// Receives the next tensor from group rank `from`, which has this dtype and size.
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()>;
 
-    /// Receives the next tensor from each of several members, as [`Group::receive`] does for one. GPUs receive them concurrently.
-    fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
-        let mut messages = messages.iter();
-        messages.try_for_each(|(tensor, from)| self.receive(tensor, *from))
+    /// Sends and receives several tensors, each with its peer's group rank, like PyTorch's `batch_isend_irecv`. Members whose
+    /// messages on GPUs cross, or form a ring, need this call: it launches them in an order on which all members agree. Of two
+    /// messages that cross, that of the lower group rank is first.
+    fn exchange(&self, sends: &[(&Tensor, usize)], receives: &[(&Tensor, usize)]) -> Result<Sending> {
+        let handles = sends.iter().map(|(tensor, to)| self.send(tensor, *to)).collect::<Result<_>>()?;
+        receives.iter().try_for_each(|(tensor, from)| self.receive(tensor, *from))?;
+        Ok(Sending::all(handles))
     }
 
     /// Whether all members have issued the same collectives, of the same sizes, so far. It is a collective itself.
@@ -225,6 +231,11 @@ pub trait Group: std::fmt::Debug {
 pub struct Sending(Box<dyn FnOnce() -> Result<()>>);
 
 impl Sending {
+    /// One handle for several sends.
+    pub fn all(handles: Vec<Sending>) -> Sending {
+        Sending(Box::new(|| handles.into_iter().try_for_each(Sending::wait)))
+    }
+
     /// Waits until the tensor may be written again.
     pub fn wait(self) -> Result<()> {
         (self.0)()

@@ -252,11 +252,14 @@ impl Group for RecordedGroup {
         self.group.receive(tensor, from)
     }
 
-    fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
-        for (tensor, from) in messages {
+    fn exchange(&self, sends: &[(&Tensor, usize)], receives: &[(&Tensor, usize)]) -> Result<Sending> {
+        for (tensor, to) in sends {
+            self.log(Collective::Send, tensor, Some(*to));
+        }
+        for (tensor, from) in receives {
             self.log(Collective::Receive, tensor, Some(*from));
         }
-        self.group.receive_all(messages)
+        self.group.exchange(sends, receives)
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {

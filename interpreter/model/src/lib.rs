@@ -34,6 +34,7 @@ use fault::{Code, Fault, FaultKind, Result};
 use io::host_table::HostTable;
 use lora::adapted::LocalAdapters;
 use ops::linear::{Matrix, Weight};
+use parallel::pipeline::HeldGradient;
 use parallel::zero::{Storage, ZeroShards};
 use params::compact::CompactLayers;
 use params::offload::OffloadBuffer;
@@ -182,6 +183,7 @@ pub struct Model {
     pub groups: ProcessGroups,
     /// Tokens above which a training pass recomputes its activations, also where its layout keeps them.
     pub recompute_above: usize,
+    held_gradient: HeldGradient,
     layout: Arc<ParameterMap>,
     zero_shards: ZeroShards,
     flat: Tensor,
@@ -271,6 +273,7 @@ impl Model {
             zero_shards,
             flat,
             recompute_above: usize::MAX,
+            held_gradient: HeldGradient::default(),
             gradient: None,
             reduction: Default::default(),
             adapted: None,
@@ -303,6 +306,7 @@ impl Model {
             zero_shards,
             flat,
             recompute_above: usize::MAX,
+            held_gradient: HeldGradient::default(),
             gradient: None,
             reduction: Default::default(),
             adapted: None,

@@ -25,6 +25,7 @@ mod hostile_files;
 mod images;
 mod iteration_overlap;
 mod kept_checkpoints;
+mod launch_order;
 mod library;
 mod lost_input;
 mod methods;

@@ -21,7 +21,7 @@ use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
 
 /// Tags separate callers' messages from those of collectives.
 const MESSAGE_TAG: i32 = 0;
-const READY_TAG: i32 = 1;
+const ANNOUNCEMENT_TAG: i32 = 1;
 const BROADCAST_TAG: i32 = 2;
 const FIRST_PART_TAG: i32 = 3;
 /// No message has this tag or a larger one.
@@ -110,17 +110,16 @@ impl GlooGroup {
         lock(&self.process_group)
     }
 
-    /// Tells group rank `to` that this rank is ready for its next NCCL send. Only [`GlooGroup::wait_ready`] receives
-    /// this clear-to-send message.
-    pub(crate) fn signal_ready(&self, header: &Tensor, to: usize) -> Result<()> {
-        let message = self.process_group().send(header, to, READY_TAG)?;
+    /// Tells group rank `to` of this rank's next NCCL send. Only [`GlooGroup::await_announcement`] receives it.
+    pub(crate) fn announce(&self, header: &Tensor, to: usize) -> Result<()> {
+        let message = self.process_group().send(header, to, ANNOUNCEMENT_TAG)?;
         self.detached.keep(message);
         Ok(())
     }
 
-    /// Waits for the next clear-to-send message, without a timeout.
-    pub(crate) fn wait_ready(&self, header: &Tensor, from: usize) -> Result<()> {
-        let message = self.process_group().receive(header, from, READY_TAG)?;
+    /// Waits for the next announcement, without a timeout.
+    pub(crate) fn await_announcement(&self, header: &Tensor, from: usize) -> Result<()> {
+        let message = self.process_group().receive(header, from, ANNOUNCEMENT_TAG)?;
         message.wait(MAX_TIMEOUT).map_err(|error| error.waiting_for(self.members[from]))
     }
 

@@ -1,7 +1,6 @@
 //! An NCCL communicator whose operations the watchdog tracks with CUDA events.
 
 use std::collections::VecDeque;
-use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +9,7 @@ use cudarc::driver::{CudaEvent, CudaStream};
 
 use super::gpu::is_capturing;
 use super::native::{Handle, Id, Operation, group_call};
-use super::watchdog::{POLL, Watchdog};
+use super::watchdog::Watchdog;
 use crate::{CommError, Result, lock};
 
 /// Time for which an abort waits for a call to return. A call takes microseconds, unless it waits for other members.
@@ -57,23 +56,13 @@ impl Communicator {
         let mut others = members.to_vec();
         others.remove(group_rank);
 
-        let (sender, receiver) = channel();
         let gpu = watchdog.gpu().clone();
         let size = members.len();
-        // NCCL waits forever for a missing member. The thread is then abandoned: the run is over.
-        thread::spawn(move || {
-            let joined = gpu.bind_thread();
-            let _ = sender.send(joined.and_then(|()| Handle::join(id, (group_rank, size), max_thread_blocks)));
-        });
-
-        let start = Instant::now();
-        let handle = loop {
-            match receiver.recv_timeout(POLL) {
-                Ok(joined) => break joined?,
-                Err(RecvTimeoutError::Timeout) if start.elapsed() < watchdog.timeout() => watchdog.check()?,
-                Err(_) => return Err(timed_out(&others, watchdog.timeout())),
-            }
-        };
+        // NCCL waits forever for a missing member.
+        let handle = watchdog.run_blocking(&others, move || {
+            gpu.bind_thread()?;
+            Handle::join(id, (group_rank, size), max_thread_blocks)
+        })?;
 
         let state = Arc::new(CommState { handle, others, calls: Mutex::default(), in_flight: Mutex::default() });
         watchdog.add(state.clone());
@@ -83,48 +72,32 @@ impl Communicator {
     /// Enqueues an operation on a stream of this rank's GPU. Tensors are contiguous, on that GPU, and keep their memory until
     /// the stream has passed the operation.
     pub(super) fn queue(&self, operation: Operation, stream: &CudaStream) -> Result<()> {
-        queue(&[(self, operation, stream)])
-    }
-}
+        let _call = lock(&self.state.calls);
+        // An aborted communicator is freed and must not be called. The watchdog records its failure before it aborts, so
+        // this check, made under the lock, detects that case.
+        self.watchdog.check()?;
 
-/// Enqueues one operation on each of several communicators, as one NCCL group call. On separate streams they all progress
-/// concurrently, so no peer is left waiting.
-pub(super) fn queue(operations: &[(&Communicator, Operation, &CudaStream)]) -> Result<()> {
-    let _calls: Vec<_> = operations.iter().map(|(communicator, ..)| lock(&communicator.state.calls)).collect();
-    // An aborted communicator is freed and must not be called. The watchdog records its failure before it aborts, so
-    // this check, made under the locks, detects that case.
-    let check = || operations.iter().try_for_each(|(communicator, ..)| communicator.watchdog.check());
-    check()?;
-
-    // Record an event before and after each operation, from which the watchdog sees how long it has been running.
-    let mut watched = vec![];
-    for (communicator, _, stream) in operations {
-        // Operations captured into a CUDA graph run later, so their events would mean nothing.
-        if is_capturing(stream)? {
-            continue;
+        // Events before and after the operation show the watchdog how long it has been running. One that is captured into a CUDA
+        // graph runs later, so its events would mean nothing.
+        let is_watched = !is_capturing(stream)?;
+        if is_watched {
+            let started = stream.record_event(None)?;
+            lock(&self.state.in_flight).push_back(InFlight { started, finished: None, running_since: None });
         }
-        let started = stream.record_event(None)?;
-        lock(&communicator.state.in_flight).push_back(InFlight { started, finished: None, running_since: None });
-        watched.push((&communicator.state, stream));
-    }
 
-    let queue_all = || {
-        operations
-            .iter()
-            .try_for_each(|(communicator, operation, stream)| communicator.state.handle.queue(operation, stream))
-    };
-    let queued = group_call(queue_all);
-    // A concurrent abort has a more informative error than NCCL's.
-    check()?;
-    queued?;
+        let queued = group_call(|| self.state.handle.queue(&operation, stream));
+        // A concurrent abort has a more informative error than NCCL's.
+        self.watchdog.check()?;
+        queued?;
 
-    for (state, stream) in watched {
-        let finished = stream.record_event(None)?;
-        if let Some(last) = lock(&state.in_flight).back_mut() {
-            last.finished = Some(finished);
+        if is_watched {
+            let finished = stream.record_event(None)?;
+            if let Some(last) = lock(&self.state.in_flight).back_mut() {
+                last.finished = Some(finished);
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
 
 impl Drop for Communicator {

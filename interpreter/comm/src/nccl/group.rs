@@ -1,7 +1,5 @@
 //! A process group of ranks with GPUs: CPU tensors go through gloo, GPU tensors through NCCL.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use tch::{Kind, Tensor};
 use super::communicator::Communicator;
 use super::gpu::{Gpu, is_capturing};
 use super::native::{Id, Operation};
-use super::p2p::{self, Incoming, Link, Outgoing};
+use super::p2p::Links;
 use super::symmetric::SymmetricBuffer;
 use super::watchdog::Watchdog;
 use crate::alone::copy;
@@ -30,9 +28,7 @@ pub(super) struct NcclGroup {
     /// Side stream for collectives that overlap with computation.
     side_stream: OnceLock<Arc<CudaStream>>,
     symmetric: OnceLock<SymmetricBuffer>,
-    /// Point-to-point channels, by the peer's group rank.
-    outgoing: Mutex<HashMap<usize, Outgoing>>,
-    incoming: Mutex<HashMap<usize, Incoming>>,
+    links: Mutex<Links>,
 }
 
 /// A collective on the side stream, with the tensors that it uses.
@@ -60,19 +56,16 @@ impl Drop for Overlapped {
     }
 }
 
-/// Most messages that are received concurrently: each occupies a part of the GPU.
-const MAX_CONCURRENT: usize = 16;
-
 impl NcclGroup {
     pub(super) fn new(gloo: GlooGroup, watchdog: Arc<Watchdog>) -> Self {
+        let gloo = Arc::new(gloo);
         NcclGroup {
-            gloo: Arc::new(gloo),
+            links: Mutex::new(Links::new(gloo.clone(), watchdog.clone())),
+            gloo,
             watchdog,
             communicator: Mutex::default(),
             side_stream: OnceLock::new(),
             symmetric: OnceLock::new(),
-            outgoing: Mutex::default(),
-            incoming: Mutex::default(),
         }
     }
 
@@ -175,8 +168,20 @@ impl NcclGroup {
             .collect()
     }
 
-    fn link(&self, other: usize) -> Link {
-        Link { gloo: self.gloo.clone(), watchdog: self.watchdog.clone(), other }
+    /// Divides messages into those on the host, and the non-empty ones on the GPU.
+    fn by_device<'t>(&self, messages: &[(&'t Tensor, usize)]) -> Result<[Vec<(&'t Tensor, usize)>; 2]> {
+        let mut on_host = vec![];
+        let mut on_gpu = vec![];
+        for &(tensor, peer) in messages {
+            check::contiguous(tensor)?;
+            check::peer(peer, self.group_rank(), self.members())?;
+            if !self.watchdog.gpu().holds(tensor)? {
+                on_host.push((tensor, peer));
+            } else if tensor.numel() > 0 {
+                on_gpu.push((tensor, peer));
+            }
+        }
+        Ok([on_host, on_gpu])
     }
 }
 
@@ -319,63 +324,26 @@ impl Group for NcclGroup {
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
-        if !self.watchdog.gpu().holds(tensor)? {
-            return self.gloo.send(tensor, to);
-        }
-
-        self.watchdog.check()?;
-        check::contiguous(tensor)?;
-        check::peer(to, self.group_rank(), self.members())?;
-        if tensor.numel() == 0 {
-            return Ok(Sending(Box::new(|| Ok(()))));
-        }
-
-        let mut outgoing = lock(&self.outgoing);
-        let link = outgoing.entry(to).or_insert_with(|| Outgoing::open(self.link(to)));
-        link.send(tensor)
+        self.exchange(&[(tensor, to)], &[])
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        self.receive_all(&[(tensor, from)])
+        self.exchange(&[], &[(tensor, from)]).map(drop)
     }
 
-    fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
-        let _wait = Wait::begin();
-        let mut incoming = lock(&self.incoming);
+    fn exchange(&self, sends: &[(&Tensor, usize)], receives: &[(&Tensor, usize)]) -> Result<Sending> {
+        let _wait = (!receives.is_empty()).then(Wait::begin);
+        let [host_sends, gpu_sends] = self.by_device(sends)?;
+        let [host_receives, gpu_receives] = self.by_device(receives)?;
 
-        let mut on_gpu = vec![];
-        for &(tensor, from) in messages {
-            if !self.watchdog.gpu().holds(tensor)? {
-                self.gloo.receive(tensor, from)?;
-                continue;
-            }
-
+        let mut handles = vec![Group::exchange(&*self.gloo, &host_sends, &host_receives)?];
+        if !gpu_sends.is_empty() || !gpu_receives.is_empty() {
             self.watchdog.check()?;
-            check::contiguous(tensor)?;
-            check::peer(from, self.group_rank(), self.members())?;
-            if let Entry::Vacant(link) = incoming.entry(from) {
-                link.insert(Incoming::open(self.link(from))?);
-            }
-            if tensor.numel() > 0 {
-                on_gpu.push((from, tensor));
-            }
+            let launched = lock(&self.links).exchange(&gpu_sends, &gpu_receives);
+            // After a partial exchange, the ends of a link are out of step.
+            handles.extend(launched.inspect_err(|error| self.watchdog.fail(error.clone()))?);
         }
-
-        // A batch has at most one message per link. A link that has yet to connect gets a batch of its own.
-        let mut batch: Vec<(&Incoming, &Tensor)> = vec![];
-        for (from, tensor) in on_gpu {
-            let link = &incoming[&from];
-            let is_new = !link.is_connected();
-            let is_in_batch = batch.iter().any(|(other, _)| std::ptr::eq(*other, link));
-            if is_new || is_in_batch || batch.len() == MAX_CONCURRENT {
-                p2p::receive(&std::mem::take(&mut batch))?;
-            }
-            batch.push((link, tensor));
-            if is_new {
-                p2p::receive(&std::mem::take(&mut batch))?;
-            }
-        }
-        p2p::receive(&batch)
+        Ok(Sending::all(handles))
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {

@@ -1,22 +1,20 @@
 //! Point-to-point sends and receives between GPUs.
 //!
-//! A *link* is one direction between two members. Each link has its own NCCL communicator, and its sender has a thread
-//! and a stream for it, so messages and other operations never wait for each other.
+//! A *link* is one direction between two members, with an NCCL communicator of its own. The caller's thread launches every
+//! message, so its place among the rank's collectives never depends on timing. Messages run on side streams: computation does
+//! not wait for a send.
 //!
-//! An NCCL send occupies the GPU until it is received, and CUDA sometimes waits for the whole device, as when it frees
-//! memory. A rank that sent too early could thus deadlock with a receiver that still waits for it. So the sender starts
-//! only on a *clear-to-send*: a gloo message by which the receiver says that its stream has reached the receive. For
-//! the same reason, a receiver posts all the receives that it has cleared at once, each on its own stream.
+//! The sender first *announces* a message through gloo, with its size, which NCCL does not compare. A link's first announcement
+//! also carries the id of its communicator.
 
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
-use std::thread;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
 
 use cudarc::driver::{CudaEvent, CudaStream};
 use tch::{Device, Kind, Tensor};
 
-use super::LINGER;
-use super::communicator::{Communicator, queue, timed_out};
+use super::communicator::Communicator;
 use super::gpu::is_capturing;
 use super::native::{Id, Operation};
 use super::watchdog::Watchdog;
@@ -27,220 +25,175 @@ use crate::{CommError, Group, Result, Sending};
 /// Most thread blocks (CTAs) per message: enough to saturate the links between two GPUs, and few beside concurrent computation.
 const BLOCKS: usize = 4;
 
+/// Streams for each direction. They bound the running messages, so that later ones cannot fill the GPU and keep an earlier one out.
+const STREAMS: usize = 8;
+
 /// Ranks within a link's communicator.
 const SENDER: usize = 0;
 const RECEIVER: usize = 1;
 
-/// One direction between two members, as seen from either end.
-#[derive(Clone, Debug)]
-pub(super) struct Link {
-    pub(super) gloo: Arc<GlooGroup>,
-    pub(super) watchdog: Arc<Watchdog>,
-    /// The peer's group rank.
-    pub(super) other: usize,
+/// This rank's ends of the links of one group.
+#[derive(Debug)]
+pub(super) struct Links {
+    gloo: Arc<GlooGroup>,
+    watchdog: Arc<Watchdog>,
+    communicators: HashMap<Link, Communicator>,
+    /// By this rank's role, and the peer's group rank modulo [`STREAMS`].
+    streams: HashMap<(usize, usize), Arc<CudaStream>>,
 }
 
-/// The sender's end.
-#[derive(Debug)]
-pub(super) struct Outgoing {
+/// The group ranks of a sender and its receiver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Link {
+    from: usize,
+    to: usize,
+}
+
+/// A send or a receive of one exchange.
+struct Message<'t> {
     link: Link,
-    sender: Option<Sender<SendRequest>>,
-    /// Closed when all messages were received.
-    drained: Receiver<()>,
+    tensor: &'t Tensor,
+    /// The number of earlier messages of this exchange on the same link.
+    turn: usize,
+    /// The id of the link's communicator; valid in its first message, once that is announced.
+    id: Id,
 }
 
-/// The receiver's end.
-#[derive(Debug)]
-pub(super) struct Incoming {
-    link: Link,
-    stream: Arc<CudaStream>,
-    /// Created with the first message.
-    communicator: OnceLock<Communicator>,
-}
-
-/// A queued send.
-#[derive(Debug)]
-struct SendRequest {
-    tensor: Tensor,
-    /// Completes when the tensor has been written.
-    ready: CudaEvent,
-    completion: Sender<Result<()>>,
-}
-
-impl Link {
-    /// The peer's global rank.
-    fn peer_rank(&self) -> usize {
-        self.gloo.members()[self.other]
+impl Links {
+    pub(super) fn new(gloo: Arc<GlooGroup>, watchdog: Arc<Watchdog>) -> Links {
+        Links { gloo, watchdog, communicators: HashMap::new(), streams: HashMap::new() }
     }
 
-    /// Creates the link's communicator, in which this rank's `role` is [`SENDER`] or [`RECEIVER`].
-    fn join(&self, id: Id, role: usize) -> Result<Communicator> {
-        let own_rank = self.gloo.members()[self.gloo.group_rank()];
-        let ranks = if role == SENDER { [own_rank, self.peer_rank()] } else { [self.peer_rank(), own_rank] };
-        Communicator::join(&self.watchdog, id, (role, &ranks), Some(BLOCKS))
-    }
-
-    /// The stream on which a message is written or read.
-    fn stream(&self) -> Result<Arc<CudaStream>> {
-        let stream = self.watchdog.gpu().stream()?;
-        if !is_capturing(&stream)? {
-            Ok(stream)
-        } else {
-            Err(CommError::invalid("a send or receive was issued during CUDA graph capture"))
+    /// [`Group::exchange`] of non-empty tensors on this rank's GPU.
+    pub(super) fn exchange(
+        &mut self,
+        sends: &[(&Tensor, usize)],
+        receives: &[(&Tensor, usize)],
+    ) -> Result<Vec<Sending>> {
+        let current_stream = self.watchdog.gpu().stream()?;
+        if is_capturing(&current_stream)? {
+            return Err(CommError::invalid("a send or receive was issued during CUDA graph capture"));
         }
-    }
+        self.watchdog.release_sent();
 
-    /// Waits for the next clear-to-send, and sends.
-    fn send(&self, communicator: &mut Option<Communicator>, stream: &CudaStream, request: &SendRequest) -> Result<()> {
-        // A clear-to-send holds the expected bytes, and the communicator's id if this is the link's first message.
-        let ready = Tensor::zeros([1 + Id::WORDS as i64], (Kind::Int64, Device::Cpu));
-        self.gloo.wait_ready(&ready, self.other)?;
-        let mut header = [0; 1 + Id::WORDS];
-        ready.copy_data(&mut header, 1 + Id::WORDS);
-        let [expected, id @ ..] = header;
+        let own = self.gloo.group_rank();
+        let sends = sends.iter().map(|&(tensor, to)| (Link { from: own, to }, tensor));
+        let receives = receives.iter().map(|&(tensor, from)| (Link { from, to: own }, tensor));
+        let mut messages = in_launch_order(sends.chain(receives));
 
-        let sent = bytes(&request.tensor);
-        if expected != sent {
-            let rank = self.peer_rank();
-            let error = CommError::invalid(format!("rank {rank} expects {expected} bytes but was sent {sent}"));
-            self.watchdog.fail(error.clone());
-            return Err(error);
+        // All announcements leave before this rank waits for any.
+        for message in messages.iter_mut().filter(|message| message.link.from == own) {
+            self.announce(message)?;
         }
 
-        let communicator = match communicator {
-            Some(communicator) => communicator,
-            None => communicator.insert(self.join(Id(id), SENDER)?),
-        };
-
-        stream.wait(&request.ready)?;
-        let send = Operation::Send { tensor: &request.tensor, to: RECEIVER };
-        let queued = communicator.queue(send, stream);
-        // The request keeps the tensor alive until the send completes or is aborted.
-        stream.synchronize()?;
-        queued.and(self.watchdog.check())
+        // The messages follow the current stream's work so far, but not each other.
+        let ready = current_stream.record_event(None)?;
+        let mut handles = vec![];
+        for mut message in messages {
+            if message.link.from == own {
+                handles.push(self.send(&message, &ready)?);
+            } else {
+                self.await_announcement(&mut message)?;
+                self.receive(&message, &ready, &current_stream)?;
+            }
+        }
+        Ok(handles)
     }
 
-    /// The sender thread: sends the queued tensors in order.
-    fn work(&self, requests: Receiver<SendRequest>) -> Result<()> {
-        self.watchdog.gpu().bind_thread()?;
-        let stream = self.watchdog.gpu().side_stream()?;
+    fn announce(&self, message: &mut Message) -> Result<()> {
+        if message.turn == 0 && !self.communicators.contains_key(&message.link) {
+            message.id = Id::generate()?;
+        }
 
-        let mut communicator = None;
-        for request in requests {
-            let sent = self.send(&mut communicator, &stream, &request);
-            // Release the tensor first: the caller waits in order to reuse its memory.
-            drop(request.tensor);
-            // The sender may have dropped its handle.
-            let _ = request.completion.send(sent);
+        let mut words = vec![bytes(message.tensor)];
+        words.extend(message.id.0);
+        self.gloo.announce(&Tensor::from_slice(&words), message.link.to)
+    }
+
+    fn await_announcement(&self, message: &mut Message) -> Result<()> {
+        let gloo = self.gloo.clone();
+        let from = message.link.from;
+        let rank = gloo.members()[from];
+        // An abort of the GPU's traffic must end this wait, though it leaves a dedicated group's connections open.
+        let [sent, id @ ..] = self.watchdog.run_blocking(&[rank], move || {
+            let mut words = [0; 1 + Id::WORDS];
+            let announcement = Tensor::zeros([words.len() as i64], (Kind::Int64, Device::Cpu));
+            gloo.await_announcement(&announcement, from)?;
+            announcement.copy_data(&mut words, 1 + Id::WORDS);
+            Ok(words)
+        })?;
+        message.id = Id(id);
+
+        let expected = bytes(message.tensor);
+        if sent != expected {
+            return Err(CommError::invalid(format!("rank {rank} sends {sent} bytes, but {expected} are expected")));
         }
         Ok(())
     }
-}
 
-impl Incoming {
-    pub(super) fn open(link: Link) -> Result<Incoming> {
-        Ok(Incoming { stream: link.watchdog.gpu().side_stream()?, link, communicator: OnceLock::new() })
-    }
+    fn send(&mut self, message: &Message, ready: &CudaEvent) -> Result<Sending> {
+        let stream = self.stream(SENDER, message.link.to)?;
+        stream.wait(ready)?;
+        let send = Operation::Send { tensor: message.tensor, to: RECEIVER };
+        let queued = self.communicator(message, SENDER)?.queue(send, &stream);
 
-    /// Whether the communicator exists, which the first message creates.
-    pub(super) fn is_connected(&self) -> bool {
-        self.communicator.get().is_some()
-    }
+        // A send that reports an abort may have been launched all the same.
+        let finished = Arc::new(stream.record_event(None)?);
+        self.watchdog.keep_until(finished.clone(), message.tensor.detach());
+        queued?;
 
-    /// Sends the clear-to-send for the next message, which has this tensor's size, and returns the link's communicator.
-    /// The first clear-to-send carries a new id, with which both ends then create that communicator.
-    fn signal_ready(&self, tensor: &Tensor) -> Result<&Communicator> {
-        let id = match self.communicator.get() {
-            None => Id::generate()?,
-            Some(_) => Id([0; Id::WORDS]),
-        };
-
-        let mut header = vec![bytes(tensor)];
-        header.extend(id.0);
-        let Link { gloo, other, .. } = &self.link;
-        gloo.signal_ready(&Tensor::from_slice(&header), *other)?;
-
-        match self.communicator.get() {
-            Some(communicator) => Ok(communicator),
-            None => {
-                let communicator = self.link.join(id, RECEIVER)?;
-                Ok(self.communicator.get_or_init(|| communicator))
-            }
-        }
-    }
-}
-
-/// Receives the next message of each link. A link that is not connected yet must be the only one: connecting needs the
-/// peer's GPU, which must not wait for us meanwhile.
-pub(super) fn receive(messages: &[(&Incoming, &Tensor)]) -> Result<()> {
-    let Some((first, _)) = messages.first() else {
-        return Ok(());
-    };
-
-    let current_stream = first.link.stream()?;
-    let ranks: Vec<usize> = messages.iter().map(|(incoming, _)| incoming.link.peer_rank()).collect();
-    first.link.watchdog.synchronize(&current_stream, &ranks)?;
-
-    let mut receives = vec![];
-    for (incoming, tensor) in messages {
-        let communicator = incoming.signal_ready(tensor)?;
-        let from = SENDER;
-        receives.push((communicator, Operation::Receive { tensor, from }, &*incoming.stream));
-    }
-    queue(&receives)?;
-
-    // The host waits, not the current stream: work queued there could block this rank's own sends.
-    messages.iter().try_for_each(|(incoming, _)| {
-        let rank = incoming.link.peer_rank();
-        first.link.watchdog.synchronize(&incoming.stream, &[rank])
-    })
-}
-
-impl Outgoing {
-    pub(super) fn open(link: Link) -> Outgoing {
-        let (sender, requests) = channel();
-        let (done, drained) = channel();
-        let thread_link = link.clone();
-        thread::spawn(move || {
-            if let Err(error) = thread_link.work(requests) {
-                thread_link.watchdog.fail(error);
-            }
-            drop(thread_link);
-            drop(done);
-        });
-        Outgoing { link, sender: Some(sender), drained }
-    }
-
-    /// Starts sending a tensor once the current stream has finished writing it.
-    pub(super) fn send(&self, tensor: &Tensor) -> Result<Sending> {
-        let ready = self.link.stream()?.record_event(None)?;
-        let (completion, completed) = channel();
-        let tensor = tensor.detach();
-        if let Some(sender) = &self.sender {
-            // If the thread is gone, so is the other end of `completion`.
-            let _ = sender.send(SendRequest { tensor, ready, completion });
-        }
-
-        let link = self.link.clone();
+        let watchdog = self.watchdog.clone();
+        let rank = self.gloo.members()[message.link.to];
         Ok(Sending(Box::new(move || {
             let _wait = Wait::begin();
-            let timeout = link.watchdog.timeout();
-            let completion = completed.recv_timeout(timeout);
-            completion.unwrap_or_else(|_| {
-                link.watchdog.check()?;
-                Err(timed_out(&[link.peer_rank()], timeout))
-            })
+            watchdog.await_event(&finished, &[rank])?;
+            watchdog.release_sent();
+            Ok(())
         })))
+    }
+
+    fn receive(&mut self, message: &Message, ready: &CudaEvent, current_stream: &CudaStream) -> Result<()> {
+        let stream = self.stream(RECEIVER, message.link.from)?;
+        stream.wait(ready)?;
+        let receive = Operation::Receive { tensor: message.tensor, from: SENDER };
+        let queued = self.communicator(message, RECEIVER)?.queue(receive, &stream);
+
+        current_stream.wait(&stream.record_event(None)?)?;
+        queued
+    }
+
+    fn stream(&mut self, role: usize, peer: usize) -> Result<Arc<CudaStream>> {
+        Ok(match self.streams.entry((role, peer % STREAMS)) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(unknown) => unknown.insert(self.watchdog.gpu().side_stream()?).clone(),
+        })
+    }
+
+    /// The communicator of a message's link. Both ends create it at their first message.
+    fn communicator(&mut self, message: &Message, role: usize) -> Result<&Communicator> {
+        Ok(match self.communicators.entry(message.link) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let ranks = [message.link.from, message.link.to].map(|member| self.gloo.members()[member]);
+                unknown.insert(Communicator::join(&self.watchdog, message.id, (role, &ranks), Some(BLOCKS))?)
+            }
+        })
     }
 }
 
-impl Drop for Outgoing {
-    fn drop(&mut self) {
-        self.sender = None;
-        if self.link.watchdog.check().is_ok() {
-            let _ = self.drained.recv_timeout(LINGER);
-        }
+/// Sorts messages by a key that both of their ends know, so that the orders of all members are parts of one order.
+fn in_launch_order<'t>(tensors: impl Iterator<Item = (Link, &'t Tensor)>) -> Vec<Message<'t>> {
+    let mut turns: HashMap<Link, usize> = HashMap::new();
+    let mut messages = vec![];
+    for (link, tensor) in tensors {
+        let turn = turns.entry(link).or_default();
+        messages.push(Message { link, tensor, turn: *turn, id: Id([0; Id::WORDS]) });
+        *turn += 1;
     }
+
+    // Pairs with the same XOR have no member in common, so they all work at once.
+    messages.sort_by_key(|Message { link, turn, .. }| (*turn, link.from ^ link.to, link.from));
+    messages
 }
 
 fn bytes(tensor: &Tensor) -> i64 {

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cudarc::driver::CudaStream;
+use cudarc::driver::{CudaEvent, CudaStream};
+use tch::Tensor;
 
 use super::LINGER;
 use super::communicator::{CommState, timed_out};
@@ -34,6 +35,8 @@ struct WatchdogState {
     open: Mutex<Vec<Arc<CommState>>>,
     /// One channel per closing communicator, which is closed once that is done.
     closing: Mutex<Vec<Receiver<()>>>,
+    /// The tensors of sends, each with the event that completes when it is sent.
+    in_transit: Mutex<Vec<(Arc<CudaEvent>, Tensor)>>,
 }
 
 impl Watchdog {
@@ -44,6 +47,7 @@ impl Watchdog {
             failure: OnceLock::new(),
             open: Mutex::default(),
             closing: Mutex::default(),
+            in_transit: Mutex::default(),
         });
 
         let (keep_alive, shutdown) = channel();
@@ -90,7 +94,13 @@ impl Watchdog {
     /// Synchronises a stream. It may be replaying a CUDA graph, whose operations are not watched, so this wait has its own
     /// timeout, which blames the ranks `others`.
     pub(super) fn synchronize(&self, stream: &CudaStream, others: &[usize]) -> Result<()> {
-        let finished = stream.record_event(None)?;
+        self.await_event(&stream.record_event(None)?, others)?;
+        self.release_sent();
+        Ok(())
+    }
+
+    /// Waits for an event, with a timeout that blames the ranks `others`.
+    pub(super) fn await_event(&self, finished: &CudaEvent, others: &[usize]) -> Result<()> {
         let start = Instant::now();
         while !finished.try_is_complete()? {
             self.check()?;
@@ -100,6 +110,36 @@ impl Watchdog {
             thread::yield_now();
         }
         self.check()
+    }
+
+    /// Runs a call that waits for the ranks `others` and cannot be interrupted. At a failure or the timeout its thread is
+    /// abandoned: the run is over.
+    pub(super) fn run_blocking<T: Send + 'static>(
+        &self,
+        others: &[usize],
+        call: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (sender, receiver) = channel();
+        thread::spawn(move || drop(sender.send(call())));
+
+        let start = Instant::now();
+        loop {
+            match receiver.recv_timeout(POLL) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Timeout) if start.elapsed() < self.timeout() => self.check()?,
+                Err(_) => return Err(timed_out(others, self.timeout())),
+            }
+        }
+    }
+
+    /// Keeps the tensor of a send until it is `finished`: libtorch's allocator does not know that a side stream reads it.
+    pub(super) fn keep_until(&self, finished: Arc<CudaEvent>, tensor: Tensor) {
+        lock(&self.state.in_transit).push((finished, tensor));
+    }
+
+    /// Releases the tensors of finished sends. The polling thread does not, so that memory is freed at the same places in every run.
+    pub(super) fn release_sent(&self) {
+        lock(&self.state.in_transit).retain(|(finished, _)| !finished.try_is_complete().unwrap_or(false));
     }
 
     /// Starts watching a communicator.
@@ -125,6 +165,7 @@ impl Drop for Watchdog {
         for closed in lock(&self.state.closing).drain(..) {
             let _ = closed.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
+        self.release_sent();
     }
 }
 

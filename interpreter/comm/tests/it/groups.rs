@@ -309,29 +309,23 @@ fn messages_arrive_in_order() -> Result<()> {
 }
 
 #[test]
-fn receive_all_takes_messages_from_several_peers() -> Result<()> {
+fn exchange_orders_the_messages_of_all_pairs() -> Result<()> {
     with_each_backend(|backend| {
         backend.run(4, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1, 2, 3])?;
             let own = world.rank();
             let message = |from: usize, to: usize, turn: usize| numbers(from * 4 + to, 90 + turn, Kind::Float);
-            // The first turn connects them.
-            for turn in 0..3 {
-                let others = || (1..4).map(|apart| (own + apart) % 4);
-                for to in others() {
-                    group.send(&message(own, to, turn).to_device(device), to)?;
-                }
+            // The first round connects them. Each rank lists its peers in another order, with two messages for each.
+            for round in 0..3 {
+                let peers = || (1..4).flat_map(|apart| [round, round + 1].map(|turn| ((own + apart) % 4, turn)));
+                let sent = Vec::from_iter(peers().map(|(to, turn)| message(own, to, turn).to_device(device)));
+                let received = Vec::from_iter(sent.iter().map(Tensor::zeros_like));
+                let [sends, receives] =
+                    [&sent, &received].map(|tensors| Vec::from_iter(tensors.iter().zip(peers().map(|(peer, _)| peer))));
+                group.exchange(&sends, &receives)?;
 
-                let buffer = |from| {
-                    let tensor = message(from, own, turn).to_device(device);
-                    (tensor.zeros_like(), from)
-                };
-                let received: Vec<(Tensor, usize)> = others().map(buffer).collect();
-                let places = received.iter().map(|(tensor, from)| (tensor, *from));
-                group.receive_all(&places.collect::<Vec<_>>())?;
-
-                for (tensor, from) in &received {
-                    assert_eq!(on_cpu(tensor), message(*from, own, turn), "{from} to {own}");
+                for (tensor, (from, turn)) in received.iter().zip(peers()) {
+                    assert_eq!(on_cpu(tensor), message(from, own, turn), "{from} to {own}");
                 }
             }
             Ok(())
@@ -349,9 +343,7 @@ fn large_sends_in_both_directions_do_not_deadlock() -> Result<()> {
             let ours = Tensor::full([10_000_000], world.rank() as f64, (Kind::Float, device));
             let theirs = ours.zeros_like();
 
-            let sending = group.send(&ours, other)?;
-            group.receive(&theirs, other)?;
-            sending.wait()?;
+            group.exchange(&[(&ours, other)], &[(&theirs, other)])?.wait()?;
             assert_eq!(theirs.mean(Kind::Double).double_value(&[]), other as f64);
             Ok(())
         })?;
@@ -360,7 +352,7 @@ fn large_sends_in_both_directions_do_not_deadlock() -> Result<()> {
 }
 
 #[test]
-fn unreceived_send_does_not_block_collectives() -> Result<()> {
+fn unreceived_send_on_the_host_does_not_block_collectives() -> Result<()> {
     with_each_backend(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
@@ -368,7 +360,7 @@ fn unreceived_send_does_not_block_collectives() -> Result<()> {
 
             // Rank 0 sends before two all-reduces, and rank 1 receives after them.
             if world.rank() == 0 {
-                group.send(&tensor.copy(), 1)?;
+                group.send(&on_cpu(&tensor).copy(), 1)?;
             }
 
             for _ in 0..2 {
@@ -377,10 +369,36 @@ fn unreceived_send_does_not_block_collectives() -> Result<()> {
 
             if world.rank() == 1 {
                 assert_eq!(on_cpu(&tensor), Tensor::from_slice(&[2f32, 4.0]));
-                group.receive(&tensor, 0)?;
-                assert_eq!(on_cpu(&tensor), Tensor::from_slice(&[0f32, 1.0]));
+                let received = on_cpu(&tensor);
+                group.receive(&received, 0)?;
+                assert_eq!(received, Tensor::from_slice(&[0f32, 1.0]));
             }
             Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn launch_order_check_names_a_cycle_of_three_gpus() -> Result<()> {
+    if !child::is_child() {
+        let scene = rlhf_test_support::Scene::new();
+        let printed = gpus::output(("RLHF_GPU_LAUNCHES", &scene.path("launches").to_string_lossy()));
+        let conflict = printed.lines().find(|line| line.contains("launch orders conflict")).unwrap_or_default();
+        assert_eq!(conflict.matches("first launches message#2").count(), 3, "{printed}");
+        return Ok(());
+    }
+
+    with_gpus(|| {
+        Backend::Nccl.run(3, TIMEOUT, |world, device| {
+            let group = world.group(&[0, 1, 2])?;
+            let [next, previous] = [1, 2].map(|apart| (world.rank() + apart) % 3);
+            let [sent, received] = [0, 1].map(|_| Tensor::ones([1], (Kind::Float, device)));
+            group.exchange(&[(&sent, next)], &[(&received, previous)])?;
+
+            // No two ranks disagree, since they share only one message.
+            group.send(&sent, next)?;
+            group.receive(&received, previous)
         })?;
         Ok(())
     })
@@ -441,22 +459,22 @@ fn all_reduce_timeout_names_the_missing_rank() -> Result<()> {
 }
 
 #[test]
-fn nccl_send_fails_on_a_size_mismatch() -> Result<()> {
+fn nccl_receive_fails_on_a_size_mismatch() -> Result<()> {
     with_gpus(|| {
         growing(Duration::from_secs(2), |limit| {
             Backend::Nccl.run(2, limit, |world, device| {
                 let group = world.group(&[0, 1])?;
                 let message = |size| Tensor::zeros([size], (Kind::Float, device));
                 let error = match world.rank() {
-                    0 => group.send(&message(3), 1)?.wait(),
+                    0 => group.send(&message(3), 1).and_then(Sending::wait),
                     _ => group.receive(&message(5), 0),
                 };
 
                 let error = error.expect_err("they differ");
                 let expected = match world.rank() {
-                    0 if error.timed_out => return Err(error),
-                    0 => "rank 1 expects 20 bytes but was sent 12".into(),
-                    _ => format!("waiting for rank 0: no answer in {} s", limit.as_secs()),
+                    1 if error.timed_out => return Err(error),
+                    1 => "rank 0 sends 12 bytes, but 20 are expected".into(),
+                    _ => format!("waiting for rank 1: no answer in {} s", limit.as_secs()),
                 };
                 assert_eq!(error.message, expected);
                 Ok(())
@@ -562,9 +580,9 @@ fn program(world: &dyn World, device: Device) -> Result<Tensor> {
     let mut x = numbers(rank, 60, Kind::Float).to_device(device);
     for step in 0..3 {
         pair_group.all_reduce(&x, Combine::Sum)?;
-        all.send(&(&x + step), (rank + 2) % 4)?;
         let next = x.zeros_like();
-        all.receive(&next, (rank + 2) % 4)?;
+        let peer = (rank + 2) % 4;
+        all.exchange(&[(&(&x + step), peer)], &[(&next, peer)])?;
         let whole = Tensor::zeros([240], (Kind::Float, device));
         all.all_gather(&(next * 0.5), &whole)?;
         x = Tensor::zeros([60], (Kind::Float, device));

@@ -5,6 +5,7 @@ pub(crate) mod context_parallel;
 pub(crate) mod expert_parallel;
 pub(crate) mod grad_reduce;
 pub(crate) mod ownership;
+pub(crate) mod pipeline;
 pub(crate) mod process_groups;
 pub(crate) mod shard_map;
 pub(crate) mod tensor_parallel;

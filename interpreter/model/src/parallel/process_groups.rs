@@ -165,8 +165,9 @@ impl ProcessGroups {
         // Both directions around the ring: a tied embedding connects the first stage and the last.
         for distance in [1, stage_count - 1] {
             if stage_count > 1 {
-                self.stages.send(&element(), (stage + distance) % stage_count)?;
-                self.stages.receive(&element(), (stage + stage_count - distance) % stage_count)?;
+                let to = (stage + distance) % stage_count;
+                let from = (stage + stage_count - distance) % stage_count;
+                self.stages.exchange(&[(&element(), to)], &[(&element(), from)])?;
             }
         }
         Ok(())

@@ -288,8 +288,8 @@ impl Model {
         let mut local = self.zero_shards.end_slot(slot, storage).view(gradient);
         let received = local.zeros_like();
         let _payload = counts::sending(Payload::Weights);
-        unwind_if_lost(stages.send(&local.copy(), peer));
-        unwind_if_lost(stages.receive(&received, peer));
+        let sending = unwind_if_lost(stages.exchange(&[(&local, peer)], &[(&received, peer)]));
+        unwind_if_lost(sending.wait());
         // Both stages add the same two tensors, so they keep the same matrix.
         local += received;
     }

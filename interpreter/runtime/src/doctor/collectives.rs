@@ -240,9 +240,7 @@ fn examine_nccl(
             (AllToAll, _) => group.all_to_all(&all_shards, &rows, &exchanged, &rows)?,
             (Broadcast, _) => group.broadcast(&all_shards, 0)?,
             (Ring, _) => {
-                let sending = group.send(&local_shard, (group_rank + 1) % ranks)?;
-                group.receive(&received, previous)?;
-                sending.wait()?;
+                group.exchange(&[(&local_shard, (group_rank + 1) % ranks)], &[(&received, previous)])?.wait()?;
             }
         }
         group.synchronize()?;

@@ -1,9 +1,10 @@
 //! Point-to-point messages between ranks: results of calls, weights, and the traffic of saves.
 //!
 //! A rank receives as late as it can, so it may want parcels in another order than they arrive. Each has a topic, and one that
-//! arrives early is buffered.
+//! arrives early is buffered. The two ends of a parcel thus have no common place in NCCL's order of launches, so its tensors travel
+//! through host memory. Only [`Messages::exchange`], which its ranks call together, goes from GPU to GPU.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use rlhf_comm::{Group, Sending};
@@ -116,30 +117,49 @@ impl Messages {
 
     /// Sends a parcel without waiting.
     pub fn send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<()> {
-        self.begin_send(topic, parcel, to).map(drop)
+        self.send_header(topic, parcel, to)?;
+        for tensor in parcel.iter().filter(|tensor| tensor.numel() > 0) {
+            unwind_if_lost(self.ranks.send(&tensor.to_device(Device::Cpu).contiguous(), to));
+        }
+        Ok(())
     }
 
-    /// Sends a parcel, and returns the handles of its tensors. A wait for them does not end if the receiver leaves.
-    pub(super) fn begin_send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<Vec<Sending>> {
-        // The header has the topic and the number of tensors, then for each tensor its dtype and device, and its length.
-        let mut header = vec![0i64; 2 + 2 * MAX_TENSORS];
-        header[0] = topic.number();
-        header[1] = parcel.len() as i64;
-        for (i, tensor) in parcel.iter().enumerate() {
-            let kind = KINDS.iter().position(|supported| *supported == tensor.kind());
-            let kind = kind.ok_or_else(|| Fault::internal("a message has a tensor of an unsupported dtype"))?;
-            let on_gpu = tensor.device() != Device::Cpu;
-            // The lowest bit says whether the tensor is on a GPU. The other bits are its index in `KINDS`.
-            header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
-            header[3 + 2 * i] = tensor.numel() as i64;
-        }
-        {
-            let _payload = counts::sending(Payload::Values);
-            unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
+    /// Sends and receives vectors on this rank's device, together with its peers. `expected` has the length and the sender of each
+    /// vector that arrives. Fails if a sender leaves first.
+    pub(super) fn exchange(
+        &mut self,
+        topic: Topic,
+        sends: &[(&Tensor, usize)],
+        expected: &[(i64, usize)],
+        kind: Kind,
+    ) -> Result<(Vec<Tensor>, Sending)> {
+        let options = (kind, self.device);
+        let senders = Vec::from_iter(expected.iter().map(|(_, from)| *from));
+        if self.device == Device::Cpu || self.is_fake() {
+            let mut handles = vec![];
+            for &(tensor, to) in sends {
+                self.send_header(topic, std::slice::from_ref(tensor), to)?;
+                handles.push(unwind_if_lost(self.ranks.send(tensor, to)));
+            }
+            let received = if self.is_fake() {
+                expected.iter().map(|(len, _)| Tensor::zeros([*len], options)).collect()
+            } else {
+                self.receive_all(topic, &senders)?.into_iter().flatten().collect()
+            };
+            return Ok((received, Sending::all(handles)));
         }
 
-        let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
-        Ok(tensors.map(|tensor| unwind_if_lost(self.ranks.send(&tensor.contiguous(), to))).collect())
+        // An empty parcel says that its sender has come this far.
+        for to in BTreeSet::from_iter(sends.iter().map(|(_, to)| *to)) {
+            self.send(topic, &vec![], to)?;
+        }
+        for from in BTreeSet::from_iter(&senders) {
+            self.receive(topic, *from)?;
+        }
+
+        let received = Vec::from_iter(expected.iter().map(|(len, _)| Tensor::empty([*len], options)));
+        let sending = unwind_if_lost(self.ranks.exchange(sends, &Vec::from_iter(received.iter().zip(senders))));
+        Ok((received, sending))
     }
 
     /// Tells all other ranks that this one sends nothing more, so that none waits for it.
@@ -152,78 +172,73 @@ impl Messages {
 
     /// Waits for the next parcel of a topic from a rank. Fails if that rank leaves without sending it.
     pub fn receive(&mut self, topic: Topic, from: usize) -> Result<Parcel> {
-        let parcel = self.receive_all(topic, &[from])?.pop();
-        Ok(parcel.unwrap_or_default())
-    }
-
-    /// Waits for one parcel from each of several ranks. GPU tensors arrive in one NCCL group call.
-    pub fn receive_all(&mut self, topic: Topic, from: &[usize]) -> Result<Vec<Parcel>> {
-        let mut parcels = vec![];
-        let mut pending = vec![];
-        if self.is_fake() && !from.is_empty() {
+        if self.is_fake() {
             let message = "`--only-rank` cannot simulate a message that this rank waits for";
             return Err(Fault::new(message).help("try another rank, or run all of them"));
         }
 
-        // Read headers from each sender until one has the wanted topic. Its tensors are only allocated here, and put on
-        // `pending`, so that those of all senders are received together at the end.
-        for &from in from {
-            parcels.push(loop {
-                let early = self.early.get_mut(&(from, topic));
-                if let Some(parcel) = early.and_then(VecDeque::pop_front) {
-                    break parcel;
-                }
-                if self.departed.contains(&from) {
-                    self.receive_into(&pending);
-                    return Err(Fault::cancelled());
-                }
+        loop {
+            if let Some(parcel) = self.early.get_mut(&(from, topic)).and_then(VecDeque::pop_front) {
+                return Ok(parcel);
+            }
+            if self.departed.contains(&from) {
+                return Err(Fault::cancelled());
+            }
 
-                let (arrived_topic, parcel) = self.receive_header(from)?;
-                if arrived_topic == Topic::Leaving {
-                    self.departed.insert(from);
-                    continue;
-                }
-                let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
-                let tensors = tensors.map(|tensor| (tensor.shallow_clone(), from));
-                if arrived_topic == topic {
-                    pending.extend(tensors);
-                    break parcel;
-                }
-
-                // A parcel of another topic is received now, and buffered.
-                self.receive_into(&tensors.collect::<Vec<_>>());
-                let early = self.early.entry((from, arrived_topic)).or_default();
-                early.push_back(parcel);
-            });
+            let (arrived_topic, parcel) = self.receive_next(from)?;
+            if arrived_topic == Topic::Leaving {
+                self.departed.insert(from);
+            } else {
+                self.early.entry((from, arrived_topic)).or_default().push_back(parcel);
+            }
         }
-
-        self.receive_into(&pending);
-        Ok(parcels)
     }
 
-    /// Receives the header of a rank's next parcel, and allocates its tensors.
-    fn receive_header(&self, from: usize) -> Result<(Topic, Parcel)> {
+    /// Waits for one parcel from each of several ranks.
+    pub fn receive_all(&mut self, topic: Topic, from: &[usize]) -> Result<Vec<Parcel>> {
+        from.iter().map(|from| self.receive(topic, *from)).collect()
+    }
+
+    fn send_header(&self, topic: Topic, parcel: &[Tensor], to: usize) -> Result<()> {
+        // The header has the topic and the number of tensors, then for each tensor its dtype and device, and its length.
+        let mut header = vec![0i64; 2 + 2 * MAX_TENSORS];
+        header[0] = topic.number();
+        header[1] = parcel.len() as i64;
+        for (i, tensor) in parcel.iter().enumerate() {
+            let kind = KINDS.iter().position(|supported| *supported == tensor.kind());
+            let kind = kind.ok_or_else(|| Fault::internal("a message has a tensor of an unsupported dtype"))?;
+            let on_gpu = tensor.device() != Device::Cpu;
+            // The lowest bit says whether the tensor is on a GPU. The other bits are its index in `KINDS`.
+            header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
+            header[3 + 2 * i] = tensor.numel() as i64;
+        }
+
+        let _payload = counts::sending(Payload::Values);
+        unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
+        Ok(())
+    }
+
+    /// Receives a rank's next parcel, whatever its topic.
+    fn receive_next(&self, from: usize) -> Result<(Topic, Parcel)> {
         let header = Tensor::zeros([2 + 2 * MAX_TENSORS as i64], (Kind::Int64, Device::Cpu));
         unwind_if_lost(self.ranks.receive(&header, from));
         let header = Vec::<i64>::try_from(&header)?;
 
-        let tensor = |part: &[i64]| {
+        let mut arrived = vec![];
+        for part in header[2..].chunks(2).take(header[1] as usize) {
             let kind_and_device = part[0];
             let length = part[1];
             let kind = KINDS.get(kind_and_device as usize / 2).copied();
-            let device = match kind_and_device % 2 {
-                0 => Device::Cpu,
-                _ => self.device,
-            };
-            Tensor::empty([length], (kind.unwrap_or(Kind::Double), device))
-        };
-        let parts = header[2..].chunks(2).take(header[1] as usize);
-        Ok((Topic::from_number(header[0]), parts.map(tensor).collect()))
-    }
+            let tensor = Tensor::empty([length], (kind.unwrap_or(Kind::Double), Device::Cpu));
+            if length > 0 {
+                unwind_if_lost(self.ranks.receive(&tensor, from));
+            }
+            arrived.push((tensor, if kind_and_device % 2 == 0 { Device::Cpu } else { self.device }));
+        }
 
-    fn receive_into(&self, tensors: &[(Tensor, usize)]) {
-        let tensors = tensors.iter().map(|(tensor, from)| (tensor, *from));
-        unwind_if_lost(self.ranks.receive_all(&tensors.collect::<Vec<_>>()));
+        // The whole parcel is read first, so that a full GPU leaves the connection in step.
+        let parcel = arrived.into_iter().map(|(tensor, device)| tensor.to_device(device));
+        Ok((Topic::from_number(header[0]), parcel.collect()))
     }
 }
 

@@ -152,11 +152,12 @@ impl<'a> MergedForward<'a> {
         // are `None`.
         let mut in_flight: Vec<Option<SavedPass>> = batches.iter().map(|_| self.saved.take()).collect();
         let mut router_stats = RouterStats::default();
-        for action in order {
+        for (position, &action) in order.iter().enumerate() {
             let (PipelineAction::Forward(i) | PipelineAction::Backward(i)) = action;
             let batch = &batches[i];
             let saved = in_flight[i].take().unwrap_or_else(|| SavedPass::forward(model, batch, self.forward));
             if action == PipelineAction::Forward(i) {
+                model.end_pairing();
                 in_flight[i] = Some(saved);
                 continue;
             }
@@ -180,6 +181,9 @@ impl<'a> MergedForward<'a> {
             };
 
             let gradients = scatter_gradients(by_call, batch)?;
+            if matches!(order.get(position + 1), Some(PipelineAction::Forward(_))) {
+                model.pair_backward_with_forward();
+            }
             let backward = |model: &mut Model| {
                 saved.backward(model, |output| {
                     let (_, gradient) = gradients.iter().find(|(o, _)| *o == output)?;

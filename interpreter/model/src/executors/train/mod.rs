@@ -34,10 +34,6 @@ use crate::sizes::SIZES;
 use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 use residual::SavedStreams;
 
-/// Offsets from this pipeline stage to its neighbours.
-const NEXT_STAGE: isize = 1;
-const PREVIOUS_STAGE: isize = -1;
-
 /// Everything about one packed batch that its layers share.
 #[derive(Debug)]
 pub struct TrainExecutor {
@@ -255,7 +251,11 @@ impl TrainExecutor {
     ) {
         let mut d_x = match d_output {
             Some(d_output) => self.tp.local_rows(&d_output).contiguous(),
-            None => self.receive(model, NEXT_STAGE, self.kind),
+            None => {
+                let d_x = self.empty_residual(model, self.kind);
+                model.receive_residual_gradient(&d_x);
+                d_x
+            }
         };
 
         let is_filler = self.shard.as_ref().is_some_and(|shard| shard.is_filler);
@@ -281,7 +281,7 @@ impl TrainExecutor {
         if model.shard.is_first() {
             self.embedding.backward(model, grads, &self.tp, &d_x);
         } else {
-            send(model, &d_x, PREVIOUS_STAGE);
+            model.send_residual_gradient(&d_x);
         }
         grads.wait();
     }
@@ -609,7 +609,9 @@ impl TrainExecutor {
         if model.shard.is_first() {
             self.embedding.forward(model, &self.tp).to_kind(kind)
         } else {
-            self.receive(model, PREVIOUS_STAGE, kind)
+            let x = self.empty_residual(model, kind);
+            model.receive_residual(&x);
+            x
         }
     }
 
@@ -618,27 +620,13 @@ impl TrainExecutor {
         if model.shard.is_last() {
             return self.tp.gather(&x);
         }
-        send(model, &x, NEXT_STAGE);
+        model.send_residual(&x);
         x
     }
 
-    /// Receives the residual, or its gradient, from the pipeline stage at this offset.
-    fn receive(&self, model: &Model, offset: isize, kind: Kind) -> Tensor {
-        let stages = &model.groups.stages;
-        let shape = [self.tp.local_tokens(), model.config.residual_width() as i64];
-        let x = Tensor::empty(shape, (kind, model.device()));
-        if x.numel() > 0 {
-            unwind_if_lost(stages.receive(&x, stages.group_rank().wrapping_add_signed(offset)));
-        }
-        x
-    }
-}
-
-/// Sends the residual, or its gradient, to the pipeline stage at this offset.
-fn send(model: &Model, x: &Tensor, offset: isize) {
-    let stages = &model.groups.stages;
-    if x.numel() > 0 {
-        unwind_if_lost(stages.send(&x.contiguous(), stages.group_rank().wrapping_add_signed(offset)));
+    /// A buffer for the residual, or its gradient, from another pipeline stage.
+    fn empty_residual(&self, model: &Model, kind: Kind) -> Tensor {
+        Tensor::empty([self.tp.local_tokens(), model.config.residual_width() as i64], (kind, model.device()))
     }
 }
 

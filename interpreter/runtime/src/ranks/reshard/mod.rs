@@ -1,6 +1,6 @@
 //! Weight resharding between two layouts (`tp`, `pp`, `dp`, ZeRO): planned once, executed at every weight sync.
 //!
-//! In each [wave](rlhf_plan::waves) a rank posts its sends, receives, and then waits for the sends of the wave before. So it holds
+//! In each [wave](rlhf_plan::waves) a rank exchanges buckets with its peers, and then waits for the sends of the wave before. So it holds
 //! three waves at most. A receive waits only for sends that are posted after earlier waves, so no cycle of waits can form.
 //!
 //! A *bucket* is a list of pieces of matrices that are packed into one message. A *wave* is a set of buckets of bounded
@@ -45,10 +45,9 @@ pub struct ReshardPlan {
 }
 
 /// The sends of a wave, which hold its packed buffers.
-#[derive(Default)]
 struct PostedSends {
     receivers: BTreeSet<usize>,
-    handles: Vec<Sending>,
+    sending: Sending,
     bytes: u64,
 }
 
@@ -87,10 +86,10 @@ impl ReshardPlanner {
 impl ReshardPlan {
     /// Sends one element from each rank to each that it will send weights to.
     pub fn warm_up(&self, topic: Topic, messages: &mut Messages) -> Result<()> {
-        for receiver in &self.receivers {
-            messages.send(topic, &vec![Tensor::zeros([1], (Kind::Float, self.device))], *receiver)?;
-        }
-        await_parcels(topic, &self.senders, messages)
+        let element = Tensor::zeros([1], (Kind::Float, self.device));
+        let sends = Vec::from_iter(self.receivers.iter().map(|receiver| (&element, *receiver)));
+        let expected = Vec::from_iter(self.senders.iter().map(|sender| (1, *sender)));
+        messages.exchange(topic, &sends, &expected, Kind::Float).map(drop)
     }
 
     /// Waits until the ranks that this one sends to have called this too.
@@ -116,22 +115,25 @@ impl ReshardPlan {
         }
 
         let mut bytes = 0;
-        let mut previous = PostedSends::default();
+        let mut previous: Option<PostedSends> = None;
         for (round, waves) in self.moves.rounds.iter().enumerate() {
             for wave in waves {
                 // Later rounds forward what has arrived in the target buffer.
                 let buffer = if round == 0 { &source } else { &target };
-                let posted = self.send(topic, wave, buffer.as_ref(), messages)?;
+                let pack = |(bucket, _): &(Bucket, _)| self.pack(buffer.as_ref().ok_or_else(missing_weights)?, bucket);
+                let packed = wave.sends.iter().map(pack).collect::<Result<Vec<_>>>()?;
+                let posted = exchange_wave(topic, wave, &packed, target.as_mut(), messages)?;
                 bytes += posted.bytes;
 
-                if !wave.receives.is_empty() {
-                    self.receive(topic, wave, target.as_mut().ok_or_else(missing_weights)?, messages)?;
+                if let Some(previous) = previous.replace(posted) {
+                    previous.wait(messages)?;
                 }
-                std::mem::replace(&mut previous, posted).wait(messages)?;
                 progress::advance();
             }
         }
-        previous.wait(messages)?;
+        if let Some(last) = previous {
+            last.wait(messages)?;
+        }
         Ok(bytes)
     }
 
@@ -140,39 +142,6 @@ impl ReshardPlan {
             return tiles::move_tiles(source, &sources(bucket), target, &targets(bucket)).map_err(Fault::from);
         }
         tiles::unpack(&self.pack(source, bucket)?, &targets(bucket), target).map_err(Fault::from)
-    }
-
-    fn send(&self, topic: Topic, wave: &Wave, buffer: Option<&Tensor>, messages: &Messages) -> Result<PostedSends> {
-        let mut posted = PostedSends::default();
-        for (bucket, receivers) in &wave.sends {
-            let buffer = buffer.ok_or_else(missing_weights)?;
-            let parcel = vec![self.pack(buffer, bucket)?];
-            for receiver in receivers {
-                posted.handles.extend(messages.begin_send(topic, &parcel, *receiver)?);
-            }
-            posted.receivers.extend(receivers);
-            posted.bytes += elements(bucket) * (receivers.len() * buffer.kind().elt_size_in_bytes()) as u64;
-        }
-        Ok(posted)
-    }
-
-    fn receive(&self, topic: Topic, wave: &Wave, target: &mut Tensor, messages: &mut Messages) -> Result<()> {
-        // The first bucket of every sender arrives at once, then the second.
-        for index in 0..wave.receives.values().map(Vec::len).max().unwrap_or(0) {
-            let next = wave.receives.iter().filter_map(|(sender, buckets)| Some((*sender, buckets.get(index)?)));
-            let (senders, buckets): (Vec<usize>, Vec<&Bucket>) = next.unzip();
-            let parcels = if messages.is_fake() {
-                let zeros = |len| vec![Tensor::zeros([len as i64], (target.kind(), self.device))];
-                buckets.iter().map(|bucket| zeros(elements(bucket))).collect()
-            } else {
-                messages.receive_all(topic, &senders)?
-            };
-
-            for (bucket, parcel) in buckets.into_iter().zip(parcels) {
-                tiles::unpack(parcel.first().ok_or_else(missing_weights)?, &targets(bucket), target)?;
-            }
-        }
-        signal_ready(wave.receives.keys(), messages)
     }
 
     /// Packs pieces of a buffer into a contiguous tensor on the device.
@@ -188,9 +157,41 @@ impl PostedSends {
     fn wait(self, messages: &mut Messages) -> Result<()> {
         // The signals come first: a wait for them ends if a receiver leaves the run, and one for a handle does not.
         await_parcels(Topic::Ready, &self.receivers, messages)?;
-        self.handles.into_iter().for_each(|handle| unwind_if_lost(handle.wait()));
+        unwind_if_lost(self.sending.wait());
         Ok(())
     }
+}
+
+/// Sends the `packed` buckets of a wave, and unpacks those that arrive into `target`.
+fn exchange_wave(
+    topic: Topic,
+    wave: &Wave,
+    packed: &[Tensor],
+    mut target: Option<&mut Tensor>,
+    messages: &mut Messages,
+) -> Result<PostedSends> {
+    let mut sends = vec![];
+    for (tensor, (_, receivers)) in packed.iter().zip(&wave.sends) {
+        sends.extend(receivers.iter().map(|receiver| (tensor, *receiver)));
+    }
+    let mut expected = vec![];
+    for (sender, buckets) in &wave.receives {
+        expected.extend(buckets.iter().map(|bucket| (elements(bucket) as i64, *sender)));
+    }
+
+    // A rank without a target receives nothing.
+    let kind = target.as_ref().map_or(Kind::Float, |target| target.kind());
+    let (received, sending) = messages.exchange(topic, &sends, &expected, kind)?;
+    for (bucket, tensor) in wave.receives.values().flatten().zip(received) {
+        tiles::unpack(&tensor, &targets(bucket), target.as_deref_mut().ok_or_else(missing_weights)?)?;
+    }
+    signal_ready(wave.receives.keys(), messages)?;
+
+    Ok(PostedSends {
+        receivers: sends.iter().map(|(_, receiver)| *receiver).collect(),
+        sending,
+        bytes: sends.iter().map(|(tensor, _)| (tensor.numel() * tensor.kind().elt_size_in_bytes()) as u64).sum(),
+    })
 }
 
 fn signal_ready<'r>(mut senders: impl Iterator<Item = &'r usize>, messages: &Messages) -> Result<()> {
