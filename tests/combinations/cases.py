@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from features import Features, consistent, draw_features
+from features import Features, Scenario, consistent, draw_features
 from plans import ALL_CALLS, DEGREES, Mesh, Plan, draw_plan, place_item
 from program import Program
 
 # These only steer the drawing of the plan, which is simplified directly.
-PLAN_FEATURES = ("ranks", "placement", "overlap", "data_parallel", "zero", "micro")
+PLAN_FEATURES = ("ranks", "placement", "overlap", "data_parallel", "deep_pipelines", "zero", "micro")
 
 
 class Case(NamedTuple):
@@ -20,8 +20,8 @@ class Case(NamedTuple):
         return Program(self.features).text() + place_item(self.plan, self.features)
 
 
-def draw_case(seed: int) -> Case:
-    features = draw_features(seed)
+def draw_case(seed: int, required: Scenario | None = None) -> Case:
+    features = draw_features(seed, required)
     return Case(seed, features, draw_plan(seed, features))
 
 

@@ -7,6 +7,7 @@ class Property(Enum):
     RUNS = "runs"  # What `rlhf check` accepts runs to its end, without a panic, a hang or a process left behind.
     SAME_NUMBERS = "same numbers"  # Plans, sizes and devices change no number beyond rounding.
     IDENTITY = "identity"  # Two expressions for one value agree within a run.
+    LAUNCH_ORDER = "launch order"  # All GPUs launch their NCCL operations in one order.
     RESUMES = "resumes"  # An interrupted run resumes bit for bit.
 
 

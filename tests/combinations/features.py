@@ -209,8 +209,11 @@ SCENARIOS: list[Scenario] = [
     EXPERT_ADAPTERS | {"ranks": [2, 2, 4], "interruption": ["iterations", "SIGTERM"], "bf16": [None]},
 ]
 
+# The values that `--several-gpus` allows. Most faults in the order of launches need a pipeline or three ranks.
+SEVERAL_GPUS: Scenario = {"cuda": [True], "ranks": [2, 3, 4, 4], "deep_pipelines": [True, True, None]}
 
-def draw_features(seed: int) -> Features:
+
+def draw_features(seed: int, required: Scenario | None = None) -> Features:
     """Each feature has its own random stream, so a new line in the table leaves the others of every seed unchanged."""
     features = {}
     for name, feature in FEATURES.items():
@@ -219,6 +222,14 @@ def draw_features(seed: int) -> Features:
             features[name] = rng.choice(scenario(seed)[name])
         elif rng.random() < feature.probability:
             features[name] = rng.choice(feature.values)
+
+    for name, values in (required or {}).items():
+        # A scenario keeps its own value where that is allowed.
+        if name not in scenario(seed) or features[name] not in values:
+            features[name] = random.Random(f"{seed} required {name}").choice(values)
+    if required and features.get("second_data_set") == "long":
+        # It would exclude `cuda`.
+        features["second_data_set"] = "answers"
     if "family" in scenario(seed):
         features["images"] = None
     return consistent({name: value for name, value in features.items() if value is not None})

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import os
 import shutil
 import signal
 import tempfile
@@ -12,6 +13,7 @@ from typing import NamedTuple
 
 from cases import Case, draw_case, simplifications
 from failure import Cancelled, Failure, Property, Refused
+from features import SEVERAL_GPUS
 from fixed_seeds import FIXED_SEEDS, uncovered
 from processes import cancelled
 from runs import INTERRUPTED_CODE, CaseRuns
@@ -60,6 +62,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("rlhf", type=executable, help="the executable `rlhf`")
     parser.add_argument("seeds", nargs="*", type=seed_range, help="N, or FIRST..END without END")
     parser.add_argument("--fixed", action="store_true", help="run the fixed seeds, which cover every feature")
+    parser.add_argument("--several-gpus", action="store_true", help="draw only runs on two to four stand-in GPUs")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="seeds that run at a time")
     parser.add_argument("--shrink", action="store_true", help="print the smallest program that fails in the same way")
     parser.add_argument("--into", type=Path, metavar="DIR", help="keep the files and runs of each seed in DIR/SEED")
@@ -68,6 +71,8 @@ def parse_arguments() -> argparse.Namespace:
     options.seeds = [seed for seeds in options.seeds for seed in seeds]
     if not (options.seeds or options.fixed):
         parser.error("name some seeds, or --fixed")
+    if options.several_gpus and not os.environ.get("RLHF_CUDA"):
+        parser.error("--several-gpus needs RLHF_CUDA, the folder of the stand-in GPU")
     if options.jobs < 1:
         parser.error("--jobs is at least 1")
     return options
@@ -88,7 +93,8 @@ def run_seed(seed: int, options: argparse.Namespace) -> Result | None:
     """None if the test run was cancelled first."""
     if cancelled.is_set():
         return None
-    case, folder = draw_case(seed), options.into and options.into.absolute() / str(seed)
+    case = draw_case(seed, SEVERAL_GPUS if options.several_gpus else None)
+    folder = options.into and options.into.absolute() / str(seed)
     try:
         result = run_case(case, options.rlhf, folder)
         if result.violated and options.shrink:

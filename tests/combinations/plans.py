@@ -49,7 +49,11 @@ def draw_plan(seed: int, features: Features) -> Plan:
         rng = random.Random(f"{seed} degrees of {name}")
         size = rng.choice([ranks, ranks, rng.randint(1, ranks)]) if placement == "per-call" else ranks
         size = len(pinned[name]) if name in pinned else size
-        return {name: degree for name, degree in rng.choice(factorizations(size, limits)).items() if degree > 1}
+        choices = factorizations(size, limits)
+        if features.get("deep_pipelines"):
+            deepest = max(degrees["pp"] for degrees in choices)
+            choices = [degrees for degrees in choices if degrees["pp"] == deepest]
+        return {name: degree for name, degree in rng.choice(choices).items() if degree > 1}
 
     def draw_settings(name: str, limits: Family, kind: CallKind, degrees: dict[str, int]) -> dict[str, Any]:
         settings: dict[str, Any] = dict(degrees)

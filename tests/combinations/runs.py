@@ -1,6 +1,7 @@
 """The runs of one case: planned, on one rank for reference, and interrupted."""
 
 import os
+import random
 import re
 import signal
 import subprocess
@@ -51,6 +52,9 @@ class CaseRuns:
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
         self.variables |= {"RLHF_GPU_COUNT": str(self.get("ranks", 1))} if self.on_gpu else {}
         self.variables |= {"REWARD_CUDA_DRIVER": f"{os.environ['RLHF_CUDA']}/libcuda.so.1"} if self.on_gpu else {}
+        if self.on_gpu:
+            self.variables["RLHF_GPU_LAUNCHES"] = str(folder / "launches.txt")
+            self.variables["RLHF_GPU_SLOW"] = str(random.Random(f"{case.seed} slowed GPU").getrandbits(30))
         self.variables |= {"RLHF_ALL_REDUCE": "symmetric"} if self.get("symmetric_all_reduce") else {}
 
     def check(self) -> list[str]:
@@ -64,6 +68,7 @@ class CaseRuns:
 
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
+            self.count_launches()
             assert_identity(self.folder / "planned")
             self.run_to_end(
                 "reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], {}, Property.RUNS
@@ -75,6 +80,10 @@ class CaseRuns:
                 self.run_interrupted()
                 self.resume()
         return list(dict.fromkeys(self.notes))
+
+    def count_launches(self) -> None:
+        if (launches := self.folder / "launches.txt").exists():
+            self.notes.append(f"{len(launches.read_bytes().splitlines())} launches in one order")
 
     def check_records(self) -> None:
         assert_terms_add_up(self.folder / "planned", ITERATIONS)
@@ -158,6 +167,10 @@ class CaseRuns:
         environment = {"RLHF_PYTHON": sys.executable} | inherited | variables | {"RLHF_SERVERS": self.servers}
         environment["RLHF_DEVICE"] = "cpu"
         completed = run_command(command, self.folder / f"{name}.log", environment, interruption)
+        # A run may outlive a conflict, by a restart or a fallback.
+        for log in [*self.folder.glob("*/**/*.log"), self.folder / f"{name}.log"]:
+            if conflict := re.search(r"launch orders conflict.*", log.read_text(errors="replace")):
+                raise Failure(Property.LAUNCH_ORDER, f"in the {name} run, {conflict[0]}")
         if panic := re.search(r"^.*(panicked|bug in rlhf).*$", completed.output, re.MULTILINE):
             raise Failure(Property.RUNS, f"the {name} run panics: {first_error(completed.output)} {panic[0].strip()}")
         return completed
