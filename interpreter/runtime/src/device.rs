@@ -53,8 +53,13 @@ fn first_duplicate<T: PartialEq>(items: &[T]) -> Option<(usize, usize)> {
 /// Used and total bytes of a GPU. libtorch's caching allocator frees memory only for a CUDA graph capture, so the first is the
 /// peak since the last one.
 pub fn memory(ordinal: usize) -> Option<(u64, u64)> {
-    let (free, total) = cuda::gpu(ordinal).and_then(|gpu| gpu.memory()).ok()?;
-    Some(((total - free) as u64, total as u64))
+    let gpu = cuda::gpu(ordinal).ok()?;
+    let (free, total) = gpu.memory().ok()?;
+    let total = total as u64;
+
+    // The driver of an integrated GPU counts the page cache as used. The probe before a run corrects that in the same way.
+    let shared = gpu.is_integrated().then(rlhf_base::memory::available_on_machine).flatten();
+    Some((total.saturating_sub(shared.unwrap_or(free as u64)), total))
 }
 
 /// Synchronizes with a device, and reports its asynchronous errors.

@@ -86,6 +86,11 @@ impl Gpu {
         memory.map_err(|error| KernelError::backend(error).context(format!("{self:?} does not report its memory")))
     }
 
+    /// Whether the GPU shares the host's memory, as a GB10 does.
+    pub fn is_integrated(&self) -> bool {
+        self.context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED).is_ok_and(|flag| flag != 0)
+    }
+
     /// Compute capability: 8.0 is an A100, 9.0 an H100.
     pub fn capability(&self) -> Result<(i32, i32), KernelError> {
         let capability = self.context.compute_capability();
