@@ -1,6 +1,6 @@
 //! The shell commands that start a program's inference servers.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::Config;
 use rlhf_lang::graph::{Dtype, EngineKind, Graph, Transfer};
@@ -8,6 +8,8 @@ use rlhf_plan::estimate::work;
 use rlhf_plan::weight_sync::{changes_tables, servers_read_adapters};
 use url::Url;
 
+use crate::hardware::gpus;
+use crate::launch::{Libtorch, Target, library_path};
 use crate::shell::quoted;
 
 /// Values that vLLM's `--max-lora-rank` takes.
@@ -21,6 +23,8 @@ pub struct ServerCommand {
     /// The host and the port of its URL.
     host: String,
     pub port: u16,
+    /// Whether the server needs the ranks' NCCL, which is not on this machine yet.
+    lacks_nccl: bool,
 }
 
 impl ServerCommand {
@@ -45,7 +49,13 @@ impl ServerCommand {
             host if host.starts_with("127.") => host,
             _ => "0.0.0.0",
         };
-        self.listening_at(host, self.port)
+        let line = self.listening_at(host, self.port);
+        if self.lacks_nccl {
+            return format!(
+                "{line} # needs the same NCCL as the run: set VLLM_NCCL_SO_PATH to the libnccl.so.2 of its libtorch"
+            );
+        }
+        line
     }
 
     /// The command for another address.
@@ -75,19 +85,24 @@ impl ServerCommand {
         let lora_rank =
             lora_rank.and_then(|lora_rank| LORA_RANKS.into_iter().find(|supported| lora_rank <= *supported));
 
+        // NCCL refuses a communicator whose members have different versions, and vLLM's torch brings its own.
+        let uses_nccl = calls().any(|(.., engine)| engine.transfer == Transfer::Nccl);
+        let nccl = uses_nccl.then(nccl_of_ranks).flatten();
+
         let (name, revision) = rlhf_hub::portable_name(checkpoint, folder);
         let name = quoted(&name);
         let mut words: Vec<String> = vec![];
         match engine.kind {
             EngineKind::Vllm => {
                 words.extend(engine.token.iter().map(|key| format!("VLLM_API_KEY=\"${key}\"")));
+                words.extend(nccl.iter().map(|path| format!("VLLM_NCCL_SO_PATH={}", quoted(&path.to_string_lossy()))));
                 if lora_rank.is_some() {
                     words.push("VLLM_ALLOW_RUNTIME_LORA_UPDATING=1".into());
                 }
                 words.push(format!(
                     "VLLM_SERVER_DEV_MODE=1 vllm serve {name} --logprobs-mode processed_logprobs --max-model-len auto"
                 ));
-                if calls().any(|(.., engine)| engine.transfer == Transfer::Nccl) {
+                if uses_nccl {
                     words.push(r#"--weight-transfer-config '{"backend": "nccl"}'"#.into());
                 }
             }
@@ -112,6 +127,17 @@ impl ServerCommand {
             command: words.join(" "),
             host: url.host_str()?.into(),
             port: url.port_or_known_default()?,
+            lacks_nccl: uses_nccl && nccl.is_none(),
         })
     }
+}
+
+/// The NCCL library that ranks on GPUs load, if their libtorch is installed.
+fn nccl_of_ranks() -> Option<PathBuf> {
+    let gpus = gpus::all();
+    let target = if gpus.is_empty() { Target::RemoteGpus } else { Target::Gpus(gpus) };
+    let folders = library_path(&Libtorch::installed(&target).ok()??.libraries());
+    let library =
+        std::env::split_paths(&folders).map(|folder| folder.join("libnccl.so.2")).find(|path| path.is_file())?;
+    std::path::absolute(library).ok()
 }
