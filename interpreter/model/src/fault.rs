@@ -114,7 +114,22 @@ impl Fault {
         let error = KernelError::backend(error);
         match error.kind {
             KernelErrorKind::OutOfMemory => Fault::out_of_memory(error.message),
-            _ => Fault::device(format!("libtorch: {error}")),
+            _ => Fault::from_backend(format!("libtorch: {error}")),
+        }
+    }
+
+    /// A failure of libtorch or CUDA. A driver that cannot serve expandable segments gives only a bare error.
+    fn from_backend(message: String) -> Self {
+        let is_bare = ["CUDA driver error", "CUDA_ERROR_UNKNOWN", "CUDA_ERROR_NOT_SUPPORTED"]
+            .iter()
+            .any(|text| message.contains(text));
+        let is_expanding =
+            |name: &&str| std::env::var(name).is_ok_and(|value| value.contains("expandable_segments:True"));
+
+        match ["PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"].into_iter().find(is_expanding) {
+            Some(name) if is_bare => Fault::device(message)
+                .help(format!("some drivers fail with expandable segments; try `{name}=expandable_segments:False`")),
+            _ => Fault::device(message),
         }
     }
 
@@ -253,7 +268,8 @@ impl From<KernelError> for Fault {
         match error.kind {
             KernelErrorKind::InvalidArgument(location) => Fault::internal_at(error, location),
             KernelErrorKind::OutOfMemory => Fault::out_of_memory(error.message),
-            KernelErrorKind::Unsupported | KernelErrorKind::Backend => Fault::device(error.message),
+            KernelErrorKind::Unsupported => Fault::device(error.message),
+            KernelErrorKind::Backend => Fault::from_backend(error.message),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Rank processes: finding their executable, spawning them, and receiving their events.
 
 mod blame;
+mod driver_quirks;
 mod hosts;
 mod inbox;
 mod launcher_env;
@@ -14,9 +15,12 @@ mod single_rank;
 
 use std::path::{Path, PathBuf};
 
+use rlhf_lang::graph::{Engine, Graph};
+
 use crate::hardware::gpus;
 use crate::{Error, Result};
 pub use blame::Blame;
+use driver_quirks::DriverQuirks;
 pub use inbox::{Inbox, Message, StopHandle};
 pub use launcher_env::LauncherEnv;
 pub use libtorch::{LIBTORCH, Libtorch, Target};
@@ -27,7 +31,7 @@ pub use process_groups::while_ranks_are_suspended;
 pub use ranks::{Cause, Ranks};
 pub use single_rank::SingleRank;
 
-/// Paths needed to spawn ranks on this machine.
+/// What is needed to spawn ranks on this machine.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     /// Path of `rlhf-rank`.
@@ -36,6 +40,9 @@ pub struct Launcher {
     pub libraries: Vec<PathBuf>,
     /// The ranks' `CUDA_VISIBLE_DEVICES`, if it differs from that of this process.
     visible_devices: Option<String>,
+    quirks: DriverQuirks,
+    /// Whether an inference server on another machine joins the ranks through NCCL.
+    has_remote_nccl_peer: bool,
 }
 
 impl Launcher {
@@ -47,7 +54,19 @@ impl Launcher {
             Target::Gpus(chosen) => gpus::visible_devices(chosen),
             Target::Cpu | Target::RemoteGpus => None,
         };
-        Ok(Launcher { rank, libraries, visible_devices })
+        let quirks = match target {
+            Target::Gpus(_) => DriverQuirks::probe(&libraries),
+            Target::Cpu | Target::RemoteGpus => DriverQuirks::default(),
+        };
+        Ok(Launcher { rank, libraries, visible_devices, quirks, has_remote_nccl_peer: false })
+    }
+
+    /// The launcher for ranks that run this program.
+    pub(crate) fn for_program(&self, graph: &Graph) -> Launcher {
+        let replaced_urls = Engine::split_urls(&std::env::var(Engine::URLS_VARIABLE).unwrap_or_default());
+        let has_remote_nccl_peer =
+            graph.engines().any(|(.., engine)| settings::is_remote_nccl_peer(engine, &replaced_urls));
+        Launcher { has_remote_nccl_peer, ..self.clone() }
     }
 
     /// Makes the error for a rank that could not be spawned.

@@ -14,6 +14,7 @@ use rlhf_plan::job::RankArgs;
 use rlhf_workers::process::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rlhf_workers::process::gpu::VISIBLE_DEVICES;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use tempfile::TempDir;
 
 use super::{Inbox, Launcher, Message, process_groups, settings};
 
@@ -46,6 +47,8 @@ pub struct RankProcess {
     is_reaped: Arc<Mutex<bool>>,
     watcher: Option<JoinHandle<()>>,
     input: Option<ChildStdin>,
+    /// A folder on the rank's library path, which must outlive it.
+    _driver_link: Option<TempDir>,
     /// Path of the rank's log.
     pub log: PathBuf,
 }
@@ -65,17 +68,19 @@ impl Launcher {
         let rank = rank_args.map_or(0, |rank_args| rank_args.rank);
         let log_file = untrusted::append(log)?;
         let user_library_path = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+        let driver_link = self.quirks.link_driver()?;
+        let libraries = driver_link.iter().map(|folder| folder.path().into()).chain(self.libraries.iter().cloned());
 
         let mut child = Command::new(&self.rank)
             .args(arguments)
             .args(rank_args.into_iter().flat_map(RankArgs::words))
-            .env(LIBRARY_PATH, library_path(&self.libraries))
+            .env(LIBRARY_PATH, library_path(&Vec::from_iter(libraries)))
             .env(USERS_LIBRARY_PATH, user_library_path)
             .envs(self.visible_devices.iter().map(|devices| (VISIBLE_DEVICES, devices)))
             .env("OMP_NUM_THREADS", threads.to_string())
             // NGC's images set this to 1, which rounds the inputs of f32 matrix products to TF32.
             .env_remove("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE")
-            .envs(settings::of_rank(rank_args))
+            .envs(settings::of_rank(self, rank_args))
             .envs(secrets::key_variable())
             // A reward that uses torch.distributed must not join torchrun's store.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
@@ -95,7 +100,7 @@ impl Launcher {
             let sender = inbox.send.clone();
             std::thread::spawn(move || watch(rank, child, &is_reaped, &log, &sender))
         };
-        Ok(RankProcess { pid, is_reaped, watcher: Some(watcher), input, log: log.into() })
+        Ok(RankProcess { pid, is_reaped, watcher: Some(watcher), input, _driver_link: driver_link, log: log.into() })
     }
 }
 

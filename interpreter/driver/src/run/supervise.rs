@@ -76,7 +76,8 @@ impl Launch {
         let out = Path::new(&job.out);
         let start = Instant::now();
         reporter.send(super::Event::Launched { dir: out.into() });
-        let started = self.launcher.start_all("run", local, &self.job_path, out, job.threads, inbox);
+        let started =
+            self.launcher.for_program(&job.graph).start_all("run", local, &self.job_path, out, job.threads, inbox);
         let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
 
         let mut trackers = None;
