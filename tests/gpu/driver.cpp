@@ -180,6 +180,8 @@ Result cuDeviceGetUuid_v2(char *uuid, int device) {
     return SUCCESS;
 }
 
+static bool is_integrated() { return gpu::setting("RLHF_GPU_INTEGRATED", 0); }
+
 // An A100 of few multiprocessors; an attribute that is not listed is an error, since 0 may not be its value.
 Result cuDeviceGetAttribute(int *value, int attribute, int) {
     switch (attribute) {
@@ -187,13 +189,14 @@ Result cuDeviceGetAttribute(int *value, int attribute, int) {
     case 8: *value = 48 << 10; break;           // shared memory a block
     case 10: *value = 32; break;                // threads a warp
     case 16: *value = 4; break;                 // multiprocessors
-    case 18: *value = 0; break;                 // memory shared with the host
+    case 18: *value = is_integrated(); break;   // memory shared with the host
     case 20: *value = 0; break;                 // compute mode: any number of processes
     case 39: *value = 2048; break;              // threads a multiprocessor
     case 41: *value = 1; break;                 // one address space with the host
     case 75: *value = 8; break;                 // compute capability
     case 76: *value = 0; break;
     case 97: *value = 163 << 10; break;         // shared memory a block that asks for it
+    case 102: *value = gpu::setting("RLHF_GPU_VMM", 1); break;
     case 115: *value = 1; break;                // memory pools
     case 132: *value = 0; break;                // multicast
     default: return INVALID_VALUE;
@@ -251,6 +254,8 @@ Result cuMemGetInfo_v2(size_t *free, size_t *total) {
     const gpu::Memory memory = gpu::memory(current->device);
     *free = memory.free;
     *total = memory.total;
+    // The page cache has the rest.
+    if (is_integrated()) *free = 1 << 20;
     return SUCCESS;
 }
 

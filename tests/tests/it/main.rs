@@ -17,6 +17,7 @@ mod foreign_adapters;
 mod function_examples;
 mod gated_delta;
 mod gpu;
+mod gpu_drivers;
 mod gpu_rewards;
 mod gpu_tower;
 mod grpo_step;
