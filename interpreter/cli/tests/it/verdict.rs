@@ -59,10 +59,12 @@ fn verdict_of_run_plan_and_check_is_the_same() {
     let job = machine.job("run");
     assert!(job["device"] == "cuda" && job["placement"]["ranks"].as_u64() > Some(1), "{output}");
 
-    let place = read_json(&machine, "run/forecast.json")["place"].take();
+    let calls = |file: &str| {
+        Vec::from_iter(machine.0.read(file).lines().filter(|line| line.contains(" on gpus(")).map(String::from))
+    };
     for on in ["", "--on gpus"] {
         machine.rlhf(&format!("plan {SFT} {on} -o found.rlhf"), &[EIGHT_GPUS], 0);
-        assert_contains(&machine.0.read("found.rlhf"), place.as_str().unwrap());
+        assert_eq!(calls("found.rlhf"), calls("run/plan.rlhf"));
     }
     machine.rlhf(&format!("check {SFT} --on gpus"), &[EIGHT_GPUS], 0);
 }

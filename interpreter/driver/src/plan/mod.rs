@@ -169,7 +169,7 @@ fn search_or_estimate(
             // A layout does not say how ranks map to nodes.
             placement.machine = cluster.devices;
         }
-        diagnostics.extend(fail_on_errors(placement.check(&graph, &shapes))?);
+        diagnostics.extend(fail_on_errors(rlhf_check::silence(placement.check(&graph, &shapes), sources))?);
         planner.review(&devices, &Constraint::Fixed(placement))?
     } else {
         let own_plan = program_place.and_then(|place| Placement::of(&graph, &place).ok());

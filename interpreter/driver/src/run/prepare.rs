@@ -11,6 +11,7 @@ use rlhf_check::{Extent, Scripts, Session};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
+use rlhf_plan::estimate::search::{is_rule_of_thumb, searched_source};
 use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, Keep, PLAN, PROGRAM, PlanOrigin, RANKS, RESUME};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
@@ -80,7 +81,9 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
 
     let local = local_ranks(request, &validated)?;
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
-    reporter.warn_once(check_placement(&validated, &shapes)?);
+    let mut warnings = check_placement(&validated, &shapes)?;
+    warnings.retain(|warning| !(is_planners_choice(options, placed.origin) && is_rule_of_thumb(warning)));
+    reporter.warn_once(warnings);
     reporter.warn_once(idle_devices(&validated, &local));
 
     let cluster = placing::cluster(request, &validated)?;
@@ -113,6 +116,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         let opened = open_records(options, &validated, &job, &checkpoints, summary);
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
         inputs = changed_inputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
+        write_plan(options, &job, &shapes).map_err(|e| unwritable(&out, &e))?;
         write_json(&out, FORECAST, &forecast)?;
         forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;
         write_first_row(&out, &validated)?;
@@ -333,7 +337,7 @@ fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     })
 }
 
-/// Writes the manifest and the plan. A resumed run drops what it logged after its last save, and loads the rest into `summary`.
+/// Writes the manifest. A resumed run drops what it logged after its last save, and loads the rest into `summary`.
 fn open_records(
     options: &RunOptions,
     validated: &Validated,
@@ -357,13 +361,27 @@ fn open_records(
             .collect();
         Manifest::create(job, &validated.program, &libraries, checkpoints)?
     };
-
-    if has_notable_plan(job) {
-        let dtype = dtypes::plan_line(job.dtype, dtypes::on(job.device));
-        let plan = job.placement.source(&job.graph) + &dtype;
-        disk::put(&out.join(PLAN), plan.as_bytes())?;
-    }
     Ok(manifest)
+}
+
+/// Whether the user has left the layouts to the planner.
+fn is_planners_choice(options: &RunOptions, origin: Option<PlanOrigin>) -> bool {
+    options.placement.is_auto() || origin.is_some_and(|origin| origin != PlanOrigin::Given)
+}
+
+/// Writes the plan as a file that `--plan` accepts, if it is notable or replaces that of an earlier launch.
+fn write_plan(options: &RunOptions, job: &Job, shapes: &[ModelShape]) -> std::io::Result<()> {
+    let path = Path::new(&job.out).join(PLAN);
+    if !has_notable_plan(job) && !path.exists() {
+        return Ok(());
+    }
+
+    let place = if is_planners_choice(options, job.plan_origin) {
+        searched_source(&job.placement, &job.graph, shapes, "")
+    } else {
+        job.placement.source(&job.graph)
+    };
+    disk::put(&path, (place + &dtypes::plan_line(job.dtype, dtypes::on(job.device))).as_bytes())
 }
 
 /// Whether the plan is worth printing and saving: it has several ranks, or settings for its one GPU.
