@@ -160,6 +160,8 @@ FEATURES = {
     "cuda": Feature(0.04),
     "symmetric_all_reduce": Feature(0.6),
     "skip_non_finite": Feature(0.08),
+    # A further run takes the plan that the search finds.
+    "searched": Feature(0.2),
     # The interrupted run records nothing, and must still have the same weights.
     "inspect": Feature(0.6),
     "assertions": Feature(0.4),

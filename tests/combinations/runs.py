@@ -74,6 +74,8 @@ class CaseRuns:
                 "reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], {}, Property.RUNS
             )
             self.notes += assert_close(self.case.features, self.folder, "planned")
+            if self.get("searched"):
+                self.run_searched()
             if self.inspect:
                 self.check_records()
             if self.get("interruption"):
@@ -106,6 +108,13 @@ class CaseRuns:
                 if checked.code == 1:
                     raise Refused(first_error(checked.output)) from None
             raise
+
+    def run_searched(self) -> None:
+        """The planner's own choice for the same ranks."""
+        search = ["--plan", "auto", "--ranks", str(self.get("ranks", 1))]
+        flags = [*self.program, *self.device, *search, "--out", "searched"]
+        self.run_to_end("searched", flags, self.variables, Property.RUNS)
+        self.notes += assert_close(self.case.features, self.folder, "searched")
 
     def run_interrupted(self) -> None:
         iterations = 2 if self.get("interrupt_late") else 1

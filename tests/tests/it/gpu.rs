@@ -68,7 +68,7 @@ pub fn on_gpus(scene: &Scene, gpus: &str, settings: &[(&str, &str)], words: &[&s
 }
 
 /// Asserts that two runs have the same responses, and the same metrics up to rounding.
-fn assert_same_run(scene: &Scene, run: &str, reference: &str) {
+pub fn assert_same_run(scene: &Scene, run: &str, reference: &str) {
     let texts = |run: &str| -> Vec<Value> {
         let lines = scene.lines(&format!("{run}/samples.jsonl")).into_iter();
         lines.map(|mut line| line["response"].take()).collect()

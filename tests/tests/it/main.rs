@@ -18,6 +18,7 @@ mod function_examples;
 mod gated_delta;
 mod gpu;
 mod gpu_drivers;
+mod gpu_placement;
 mod gpu_rewards;
 mod gpu_tower;
 mod grpo_step;
