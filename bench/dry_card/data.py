@@ -122,7 +122,7 @@ def demonstrations(folder: Path, longest_prompt: int = 200) -> None:
         {"prompt": text(generator, tokens), "completion": text(generator, generator.randrange(100, 900))}
         for tokens in prompts
     )
-    write_rows(folder / "data/demos.jsonl", rows)
+    write_rows(folder / "data/rows.jsonl", rows)
 
 
 def gsm8k(folder: Path) -> None:
