@@ -39,14 +39,14 @@ const PLANS_PER_WALK: usize = 15_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchBudget {
     /// The work on eight devices, as the number of plans that could be scheduled with it. An estimate of memory counts as many
-    /// plans. Fewer devices get less work, and more get up to five times as much.
+    /// plans. Fewer devices get less work, and more get up to four times as much.
     pub plans: usize,
     /// Seed of the random steps.
     pub seed: u64,
 }
 
 impl Default for SearchBudget {
-    /// A budget that takes about a second of one core for eight devices.
+    /// A budget that takes one or two seconds of one core for eight devices.
     fn default() -> Self {
         SearchBudget { plans: 300_000, seed: 0 }
     }
@@ -117,11 +117,11 @@ pub fn fitting_plan(calls: &Calls) -> Option<Placement> {
 /// The work of the local search, in the units of [`Prices::work`].
 fn work(space: &Space, budget: &SearchBudget) -> usize {
     const WORK_PER_CALL: usize = 3;
-    const MAX_CALLS: usize = 6;
+    const MAX_CALLS: usize = 4;
 
     let eighths = match space.ranks() {
         ranks @ ..=8 => ranks,
-        ranks => 8 * (ranks.ilog2() as usize - 1).min(5),
+        ranks => 8 * (ranks.ilog2() as usize / 2).clamp(2, 4),
     };
     budget.plans.saturating_mul(WORK_PER_CALL * space.model_calls.len().min(MAX_CALLS) * eighths) / 8
 }
