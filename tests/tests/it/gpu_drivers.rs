@@ -46,7 +46,8 @@ fn expandable_segments_are_off_under_wsl_and_without_virtual_memory() {
 fn toolkit_stubs_shadow_no_library() {
     let scene = Scene::with(&[("grpo.rlhf", PROGRAM), ("stubs/empty.c", "")]);
     for name in ["libcuda.so", "libnccl.so", "libnvrtc.so"] {
-        assert_succeeds(Command::new("cc").args(["-shared", "empty.c", "-o", name]).current_dir(scene.path("stubs")));
+        let [source, stub] = ["empty.c", name].map(|file| scene.path("stubs").join(file));
+        assert_succeeds(Command::new("cc").arg("-shared").arg(source).arg("-o").arg(stub));
     }
 
     let stubs = scene.path("stubs").display().to_string();
