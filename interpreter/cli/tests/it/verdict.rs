@@ -107,14 +107,25 @@ fn verdict_takes_further_gpus_only_if_they_save_time() {
 }
 
 #[test]
+fn verdict_of_several_processes_ignores_their_free_memory() {
+    let machine = machine(64);
+    for (task, free) in [("0", "81008"), ("1", "80500")] {
+        let launcher = [("RLHF_TASK", task), ("RLHF_TASKS", "2"), ("RLHF_MEET", "127.0.0.1:29500")];
+        let variables = [&launcher[..], &[EIGHT_GPUS, ("RLHF_DRY_FREE_MIB", free)]].concat();
+        machine.rlhf(&format!("run {SFT} --ranks 8 --device cuda --no-save --out run"), &variables, 0);
+    }
+    assert_eq!(machine.job("run")["placement"], read_json(&machine, "run/ranks/4.json")["placement"]);
+}
+
+#[test]
 fn verdict_prefers_idle_gpus() {
     let machine = Machine::new();
     let four = ("RLHF_DRY_GPUS", "4");
     assert_contains(&machine.run("", &[four, ("RLHF_DRY_BUSY", "01")], "cuda"), "(GPU 2); other processes use 2 GPUs");
-    machine.assert_rank_had("CUDA_VISIBLE_DEVICES=2,0,1,3");
+    machine.assert_rank_had("CUDA_VISIBLE_DEVICES=2,1,0,3");
 
     machine.run("--ranks 2", &[four, ("RLHF_DRY_BUSY", "02"), ("CUDA_VISIBLE_DEVICES", "7,GPU-5e,5,4")], "cuda");
-    machine.assert_rank_had("CUDA_VISIBLE_DEVICES=GPU-5e,4,7,5");
+    machine.assert_rank_had("CUDA_VISIBLE_DEVICES=4,GPU-5e,5,7");
 
     assert_contains(&machine.run("", &[four, ("RLHF_DRY_BUSY", "0123")], "cuda"), "of 42.8 GB");
 }
@@ -155,7 +166,7 @@ fn verdict_names_a_long_row_far_into_the_file() {
     let limit = remedies(&refusal).into_iter().find(|remedy| remedy.starts_with("prompt_limit=")).expect(&refusal);
     assert!(!run(limit, 0).contains("P201"));
 
-    assert_contains(&run("steps=3", 0), "may end if it draws that row");
+    assert_contains(&run("steps=3", 0), "may end if it draws a prompt of over 15000 tokens");
 }
 
 /// Plans jobs that are drawn from these seeds, and follows all advice of those that do not fit.
@@ -248,8 +259,9 @@ fn out_of_memory_under_the_smallest_plan_is_repeated_only_by_hand() {
     let script = runs_out_of_memory(1, READY);
     let words = format!("run {SFT} lora=8 limit=8 batch=1 --no-save --out run --restarts 3 --continue");
 
-    let refusal = machine.rlhf(&words, &[("ON_GPU", &script)], 1);
+    let small = [("RLHF_DRY_TOTAL_MIB", "24564"), ("RLHF_DRY_FREE_MIB", "24080"), ("ON_GPU", &script)];
+    let refusal = machine.rlhf(&words, &small, 1);
     assert_eq!(remedies(&refusal), ["bits=4"]);
     assert!(!machine.0.exists("jobs/1"));
-    assert_contains(&machine.rlhf(&words, &[("ON_GPU", &script)], 0), "cannot do with less");
+    assert_contains(&machine.rlhf(&words, &small, 0), "cannot do with less");
 }

@@ -124,8 +124,8 @@ pub fn closest_kind(gpus: &[Gpu]) -> DeviceSpec {
     kind.unwrap_or_else(|| DeviceSpec::named(nearest()).expect("a kind"))
 }
 
-/// Describes `ranks` GPUs like the first of `gpus`.
-fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
+/// Describes `ranks` GPUs like the first of `gpus`, by their specification.
+pub fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
     let mut device = closest_kind(gpus);
     if let Some(gpu) = gpus.first() {
         device.memory = gpu.memory;

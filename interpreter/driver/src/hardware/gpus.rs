@@ -88,13 +88,17 @@ pub fn by_preference() -> Vec<Gpu> {
 }
 
 /// Returns the `CUDA_VISIBLE_DEVICES` under which ranks take the `chosen` GPUs; `None` if they do so anyway. The other GPUs
-/// stay visible behind them, for rewards.
+/// stay visible for rewards, and keep their ordinals unless a chosen one takes their place.
 pub fn visible_devices(chosen: &[Gpu]) -> Option<String> {
     if chosen.iter().all(|gpu| gpu.ordinal < chosen.len()) {
         return None;
     }
     let mut ordinals = Vec::from_iter(0..all().len());
-    ordinals.sort_by_key(|ordinal| chosen.iter().all(|gpu| gpu.ordinal != *ordinal));
+    let is_chosen = |ordinal: &usize| chosen.iter().any(|gpu| gpu.ordinal == *ordinal);
+    let passed_over = (0..chosen.len()).filter(|ordinal| !is_chosen(ordinal));
+    for (front, back) in passed_over.zip((chosen.len()..ordinals.len()).filter(is_chosen)) {
+        ordinals.swap(front, back);
+    }
     Some(Vec::from_iter(ordinals.into_iter().map(id)).join(","))
 }
 

@@ -113,9 +113,9 @@ impl DataProfile {
         Ok(data)
     }
 
-    /// The longest row of any call.
-    pub(super) fn longest_row(&self) -> Option<&RowLengths> {
-        self.rows.iter().max_by_key(|rows| (rows.longest_row_tokens, rows.is_in_step))
+    /// The longest row of the calls that are `included`.
+    pub(super) fn longest_row(&self, included: impl Fn(&&RowLengths) -> bool) -> Option<&RowLengths> {
+        self.rows.iter().filter(included).max_by_key(|rows| rows.longest_row_tokens)
     }
 
     /// The profile as if no prompt exceeded the mean.

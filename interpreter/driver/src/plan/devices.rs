@@ -48,7 +48,7 @@ impl Devices {
         }
     }
 
-    /// Any number of this machine's GPUs. A search takes those of one kind, and busy ones only if none is idle.
+    /// Any number of this machine's GPUs. A search takes those that are like the freest: of its kind, and idle if it is.
     pub fn any_gpus() -> Result<Devices> {
         let gpus = gpus::by_preference();
         let sizes = (1..=gpus.len().max(1)).map(|count| cluster::local(count, DeviceType::Cuda));

@@ -20,7 +20,7 @@ const LIMIT: &str = "limit";
 type Ladder = Vec<Overrides>;
 
 /// Names the settings that fit on GPUs, as a line of help; `None` if none was found.
-pub fn sentence(planner: &Planner, devices: &Devices, constraint: &Constraint) -> Option<String> {
+pub fn describe_fitting_settings(planner: &Planner, devices: &Devices, constraint: &Constraint) -> Option<String> {
     if devices.largest().device.is_host() {
         return None;
     }

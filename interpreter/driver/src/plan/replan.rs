@@ -88,13 +88,13 @@ pub fn advice(run: &RunDir) -> Option<String> {
     let lengths = RunLengths { rollouts: like::read(run.path(), &()).ok()?.rollouts };
     let inputs = ForecastInputs::read(run)?;
     let tasks = inputs.tasks;
-    let verdict = forecast_inputs::with_costs(run, inputs, &lengths, |Costs { workload, cluster }, placement| {
+    let comparison = forecast_inputs::with_costs(run, inputs, &lengths, |Costs { workload, cluster }, placement| {
         // As in `choose`, the search may choose new pass sizes.
         let rewards = &reward_times_for_search(workload.graph, tasks, || workload.rewards.to_vec());
         let workload = Workload { limits: PassLimits::of(workload.graph), rewards, ..workload };
         (placement.ranks > 1).then(|| compare(&Calls::new(Costs { workload, cluster }), placement))
     });
-    let Comparison::Faster(_, gain) = verdict.flatten()? else { return None };
+    let Comparison::Faster(_, gain) = comparison.flatten()? else { return None };
 
     let dir = shell::quoted(&run.path().display().to_string());
     let command = if run.path().join(RESUME).exists() {

@@ -129,28 +129,55 @@ impl<'a> Planner<'a> {
         }
         let mut shortage = self.explain_shortage(&best, devices, constraint);
 
-        // A run may end before it meets the rows that are too long.
-        if let Some(row) = self.data.longest_row() {
-            let typical = Planner { data: &self.data.without_long_rows(), ..*self }.best(devices, constraint);
-            if typical.fits() {
-                shortage.message += &format!(
-                    "; the cause is the longest row, {}, which takes {} tokens with its response",
-                    row.longest_row, row.longest_row_tokens
-                );
-                if !row.is_in_step || self.data.reads_all_rows(self.graph, self.iterations) {
-                    return Err(Diagnostic { level: Level::Error, ..shortage }.into());
-                }
-                shortage.message += ", so the run may end if it draws that row";
-                return Ok(Verdict { warnings: vec![as_warning(shortage)], ..typical });
-            }
-        }
-
         // The real host may be larger than a description says, and a user who asks for offloading may know of more memory.
         let is_host_binding = devices.is_host_measured && !matches!(constraint, Constraint::Fixed(_));
         if best.fit() == Fit::HostFull && !is_host_binding {
             return Ok(Verdict { warnings: vec![shortage], ..best });
         }
-        Err(Error::from(Diagnostic { level: Level::Error, ..shortage }).blame_device())
+
+        shortage.level = Level::Error;
+        if !(Planner { data: &self.data.without_long_rows(), ..*self }).can_fit(devices, constraint) {
+            return Err(Error::from(shortage).blame_device());
+        }
+
+        let for_shorter_rows = self.best_for_shorter_rows(devices, constraint);
+        let is_step_to_blame = for_shorter_rows.is_some();
+        if let Some(row) = self.data.longest_row(|rows| rows.is_in_step == is_step_to_blame) {
+            shortage.message += &format!(
+                "; the cause is the longest row, {}, which takes {} tokens with its response",
+                row.longest_row, row.longest_row_tokens
+            );
+        }
+
+        // A run may end before it meets the rows that are too long.
+        match for_shorter_rows {
+            Some((tokens, verdict)) if !self.data.reads_all_rows(self.graph, self.iterations) => {
+                shortage.message += &format!("; the run may end if it draws a prompt of over {tokens} tokens");
+                Ok(Verdict { warnings: vec![as_warning(shortage)], ..verdict })
+            }
+            _ => Err(shortage.into()),
+        }
+    }
+
+    /// Halves the length of the step's longest prompt until a plan fits. Returns that length with the plan.
+    fn best_for_shorter_rows(&self, devices: &Devices, constraint: &Constraint) -> Option<(usize, Verdict)> {
+        let mean = self.data.lengths.prompt.ceil() as usize;
+        let mut tokens = self.data.upper_half_of_prompts()?.end;
+        let mut data = self.data.clone();
+        while tokens > mean {
+            tokens = mean.max(tokens / 2);
+            data.limit_prompts(tokens);
+            let planner = Planner { data: &data, ..*self };
+            if planner.can_fit(devices, constraint) {
+                return Some((tokens, planner.best(devices, constraint)));
+            }
+        }
+        None
+    }
+
+    /// Whether any plan fits.
+    pub fn can_fit(&self, devices: &Devices, constraint: &Constraint) -> bool {
+        Planner { goal: Goal::AnyFit, ..*self }.best(devices, constraint).fits()
     }
 
     /// [`Planner::decide`] for a run that starts later, with advice on its speed. It is only a warning that other processes
@@ -174,7 +201,8 @@ impl<'a> Planner<'a> {
         Ok(verdict)
     }
 
-    /// Returns the best placement. If none fits, its forecast is that of the plan which lacks least.
+    /// Returns the best placement. If a search finds none that fits the devices, the placement is data parallel, for a
+    /// caller that tries anyway, and the forecast is that of the plan which lacks least.
     pub fn best(&self, devices: &Devices, constraint: &Constraint) -> Verdict {
         match constraint {
             Constraint::Fixed(placement) => {
@@ -278,7 +306,7 @@ impl<'a> Planner<'a> {
             shortage.help = Some("free some host memory, request more for the job, or use more GPUs".into());
         }
 
-        if let Some(sentence) = remedies::sentence(self, devices, constraint) {
+        if let Some(sentence) = remedies::describe_fitting_settings(self, devices, constraint) {
             shortage.help.get_or_insert_default().insert_str(0, &format!("{sentence}\n"));
         }
         devices.mention_other_processes(&mut shortage);

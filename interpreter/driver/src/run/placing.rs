@@ -14,6 +14,7 @@ use rlhf_plan::shape::ModelShape;
 use super::Request;
 use super::validate::Validated;
 use crate::error::as_warning;
+use crate::hardware::cluster::gpus_alike;
 use crate::hardware::gpus::{self, Gpu};
 use crate::hardware::machine;
 use crate::plan::allocation::Allocation;
@@ -26,6 +27,10 @@ use crate::{Error, PlacementOptions, Result};
 
 /// The part of an iteration that a search must save to be advised to a run that has not searched.
 const NOTABLE_SAVING: f64 = 0.2;
+
+/// The parts of a GPU and of a host that count as free where a plan cannot go by what is free.
+const FREE_ON_GPU: f64 = 0.98;
+const FREE_ON_HOST: f64 = 0.9;
 
 /// A placement, and what the rest of a launch needs to know about it.
 pub(super) struct Placed {
@@ -61,7 +66,7 @@ impl Placing<'_> {
         let scripts = if is_auto && allocation.tasks == 1 { Scripts::Run } else { Scripts::LeaveOut };
         let mut placed = Placed {
             placement: placement.clone(),
-            data: self.data(scripts)?,
+            data: self.measure_data(scripts)?,
             origin: (allocation.device == DeviceType::Cuda).then(|| self.origin()),
             gpus: vec![],
             gpu_memory: None,
@@ -78,9 +83,10 @@ impl Placing<'_> {
         let planner = self.planner(&data, Goal::Fastest { seed: 0 });
         let devices = self.devices()?;
         let mut constraint = self.constraint();
+        let mut replanned = None;
         if let (Some(earlier), true) = (earlier, is_auto) {
             let (chosen, reason) = replan::choose(earlier, &planner, allocation, &devices, self.observer);
-            placed.notices.push(reason);
+            replanned = Some((chosen.clone(), reason));
             constraint = if self.has_gpus() { Constraint::Preferred(chosen) } else { Constraint::Fixed(chosen) };
         }
 
@@ -89,6 +95,7 @@ impl Placing<'_> {
         } else {
             placed.placement = planner.best(&devices, &constraint).placement;
         }
+        placed.notices.extend(replanned.filter(|(chosen, _)| *chosen == placed.placement).map(|(_, reason)| reason));
         allocation.assign_nodes(&mut placed.placement);
         Ok(placed)
     }
@@ -98,7 +105,7 @@ impl Placing<'_> {
         if self.shapes.is_empty() || (!self.has_gpus() && self.run.allocation.on.is_none()) {
             return Ok(vec![]);
         }
-        let data = self.data(Scripts::LeaveOut)?;
+        let data = self.measure_data(Scripts::LeaveOut)?;
         let verdict = self.planner(&data, Goal::AnyFit).review(&self.devices()?, &self.constraint())?;
         Ok(rlhf_check::silence(verdict.warnings, &self.run.sources))
     }
@@ -112,26 +119,37 @@ impl Placing<'_> {
     ) -> Result<()> {
         let narrowed = self.avoid_failed_plan(planner, devices, constraint, placed)?;
         let limit = narrowed.as_ref().map(|verdict| verdict.cluster.device.memory);
-        let mut verdict = narrowed.map_or_else(|| planner.decide(devices, constraint), Ok)?;
+        let mut verdict = narrowed.map_or_else(|| self.decide(planner, devices, constraint), Ok)?;
         if limit.is_none() {
             placed.notices.extend(self.compare_with_preferred(planner, devices, constraint, &verdict));
         }
 
-        // Several processes have planned without their free memory, so each now checks its own.
-        if self.run.allocation.tasks > 1 && !matches!(constraint, Constraint::Fixed(_)) {
+        // A plan that was made without this machine's free memory must fit into that too.
+        if self.plans_for_other_machines() {
             let own = self.own_devices(&verdict.placement)?;
             verdict = planner.decide(&own, &Constraint::Fixed(verdict.placement))?;
         }
 
         let ranks = verdict.placement.ranks;
         let one_gpu = devices.exactly(1).filter(|_| ranks > 1 && self.run.earlier.is_none());
-        let any_fit = Planner { goal: Goal::AnyFit, ..*planner };
-        placed.one_gpu_suffices = one_gpu.is_some_and(|one| any_fit.best(&one, constraint).fits());
+        placed.one_gpu_suffices = one_gpu.is_some_and(|one| planner.can_fit(&one, constraint));
         placed.gpus = self.gpus(ranks);
         placed.gpu_memory = placed.gpus.iter().map(|gpu| gpu.free).chain(limit).min();
         placed.warnings.extend(rlhf_check::silence(verdict.warnings, &self.run.sources));
         placed.placement = verdict.placement;
         Ok(())
+    }
+
+    fn decide(&self, planner: &Planner, devices: &Devices, constraint: &Constraint) -> Result<Verdict> {
+        // Unlike a searched plan, a preferred one has no margin for the memory that a driver reserves.
+        if self.plans_for_other_machines() && matches!(constraint, Constraint::Preferred(_)) {
+            let free = FREE_ON_GPU * devices.largest().device.memory as f64;
+            let cautious = planner.best(&devices.clone().limited_to(free as u64), constraint);
+            if cautious.fits() {
+                return Ok(cautious);
+            }
+        }
+        planner.decide(devices, constraint)
     }
 
     /// Plans below the forecast of a launch that has run out of memory. `None` if there was none, or if no plan needs less.
@@ -155,7 +173,12 @@ impl Placing<'_> {
 
         let cause = format!("the run has run out of memory under a plan for {} per GPU", number::bytes(failed.peak));
         let limited = failed.limits().map(|limit| devices.clone().limited_to(limit));
-        if let Some(verdict) = limited.iter().map(|devices| planner.best(devices, constraint)).find(Verdict::fits) {
+        let mut smaller = limited.iter().map(|devices| planner.best(devices, constraint)).find(Verdict::fits);
+        if smaller.is_none() && !planner.can_fit(devices, constraint) {
+            // The run began with a warning about its longest rows, and gets that warning again.
+            smaller = limited.iter().find_map(|devices| planner.decide(devices, constraint).ok());
+        }
+        if let Some(verdict) = smaller {
             let limit = number::bytes(verdict.cluster.device.memory);
             placed
                 .notices
@@ -164,11 +187,13 @@ impl Placing<'_> {
         }
 
         let ways_out = "end other processes on the GPUs, or give more GPUs or another plan";
-        let help =
-            Vec::from_iter(remedies::sentence(planner, &limited[0], constraint).into_iter().chain([ways_out.into()]));
+        let help = Vec::from_iter(
+            remedies::describe_fitting_settings(planner, &limited[0], constraint).into_iter().chain([ways_out.into()]),
+        );
         let refusal =
             Diagnostic::bare(Code::OutOfMemory, format!("{cause}, and cannot do with less")).help(help.join("\n"));
-        if self.request.follows_out_of_memory {
+        // A plan that leaves half of a GPU free is not the cause.
+        if self.request.follows_out_of_memory && failed.peak > devices.largest().device.memory / 2 {
             return Err(Error::from(refusal).blame_device());
         }
         // A user who starts it again may have removed the cause.
@@ -199,6 +224,14 @@ impl Placing<'_> {
     /// Whether the ranks will run on GPUs that this process can see.
     fn has_gpus(&self) -> bool {
         self.run.allocation.device == DeviceType::Cuda && self.request.submitted.is_none() && !gpus::all().is_empty()
+    }
+
+    /// Whether the plan is chosen without regard to what is free here: all processes of a run must reach the same one, and
+    /// `--only-rank` tries that of the machines in `--on`.
+    fn plans_for_other_machines(&self) -> bool {
+        let Allocation { tasks, on, .. } = &self.run.allocation;
+        let stands_in = self.request.options.only_rank.is_some() && on.is_some();
+        (*tasks > 1 || stands_in) && self.origin() != PlanOrigin::Given
     }
 
     fn origin(&self) -> PlanOrigin {
@@ -241,7 +274,7 @@ impl Placing<'_> {
 
     /// The devices that the plan is for.
     fn devices(&self) -> Result<Devices> {
-        let Validated { placement, allocation, .. } = self.run;
+        let placement = &self.run.placement;
         let described = Devices::described(cluster(self.request, self.run)?);
         if !self.has_gpus() {
             return Ok(described);
@@ -250,11 +283,27 @@ impl Placing<'_> {
         Ok(match self.origin() {
             PlanOrigin::Automatic => Devices::any_gpus()?,
             PlanOrigin::Given => self.own_devices(placement)?,
-            // All processes must reach the same plan, so none may go by what is free on its machine.
-            PlanOrigin::GivenRanks if allocation.tasks > 1 && self.has_described_host() => described,
-            PlanOrigin::GivenRanks if allocation.tasks > 1 => described.with_host(machine::all_memory()),
+            PlanOrigin::GivenRanks if self.plans_for_other_machines() => self.common_devices()?,
             PlanOrigin::GivenRanks => self.own_devices(placement)?.limited_to(described.largest().device.memory),
         })
+    }
+
+    /// The devices as every machine of the run describes them.
+    fn common_devices(&self) -> Result<Devices> {
+        let mut cluster = cluster(self.request, self.run)?;
+        if self.run.allocation.on.is_none() && !self.request.options.placement.is_auto() {
+            // Only some of the machines may have a cached profile.
+            cluster.device = gpus_alike(cluster.devices, &gpus::all()).device;
+        }
+
+        // Machines of one kind differ by some megabytes, so only the first four bits of the size count.
+        let coarse = |bytes: u64| {
+            let free = (FREE_ON_HOST * bytes as f64) as u64;
+            let dropped_bits = free.max(1).ilog2().saturating_sub(3);
+            free >> dropped_bits << dropped_bits
+        };
+        let host = machine::all_memory().filter(|_| !self.has_described_host());
+        Ok(Devices::described(cluster).with_host(host.map(coarse)))
     }
 
     /// The devices of this process's ranks, with the memory that is free now.
@@ -277,7 +326,7 @@ impl Placing<'_> {
         gpus
     }
 
-    fn data(&self, scripts: Scripts) -> Result<DataProfile> {
+    fn measure_data(&self, scripts: Scripts) -> Result<DataProfile> {
         let Validated { graph, program, .. } = self.run;
         let device = cluster(self.request, self.run)?.device;
         let data = DataProfile::of(graph, &program.folder, None, scripts);
@@ -299,7 +348,7 @@ impl Placing<'_> {
     }
 }
 
-/// Describes the machines of a run's placement. With `--only-rank` and without `--on`, their number comes from the plan.
+/// Describes the machines of a run's placement. With `--only-rank`, their number comes from the plan.
 pub(super) fn cluster(request: &Request, run: &Validated) -> Result<Cluster> {
     let Validated { placement, allocation, .. } = run;
     let ranks = placement.ranks;

@@ -36,7 +36,7 @@ pub struct Reporter<'a> {
     /// Messages of the warnings about rewards so far. Every rank and worker can find these, and only the first is
     /// reported.
     reward_warnings: BTreeSet<String>,
-    /// Set until the ranks are ready, if the run has chosen the GPUs automatically.
+    /// Set until the ranks are ready, if the run has chosen the GPUs, or more of them than it needs, automatically.
     pub gpu_attempt: Option<GpuAttempt>,
     /// Warnings already sent during an abandoned attempt on the GPUs, which are not sent again.
     pub known_warnings: Vec<Diagnostic>,

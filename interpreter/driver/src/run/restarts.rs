@@ -85,7 +85,7 @@ pub(super) fn run(
             let is_out_of_memory = failed_plan::stamp(&dir) != known_failure;
             let has_launched = outcome.is_ok();
             if has_launched {
-                request.options.out = Some(dir);
+                request.options.out = Some(dir.clone());
                 request.options.continues = true;
             }
 
@@ -95,6 +95,9 @@ pub(super) fn run(
             } else if one_gpu_suffices {
                 device_warnings.push(device::one_gpu_warning(failure, ranks));
                 request.options.placement.ranks = Some(1);
+                // The memory of a sharded plan says nothing about that of one GPU.
+                request.follows_out_of_memory = false;
+                let _ = std::fs::remove_file(dir.join(failed_plan::FILE));
             } else {
                 fallback =
                     Some(if has_launched { CpuFallback::Failed(failure) } else { CpuFallback::Refused(failure) });
