@@ -11,6 +11,8 @@ pub const MAX_DECODE: usize = 1024;
 const DECODE: [usize; 7] = [8, 32, 128, 384, 512, 768, MAX_DECODE];
 /// The values of `micro` that are tried beside a whole batch.
 const MICRO: [usize; 12] = [1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 64, 128];
+/// The fraction by which the longest row may exceed the mean for a `micro` above 1.
+const MAX_EXCESS_FOR_MICRO: f64 = 0.05;
 
 /// A field of a [`Layout`] with a value.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -171,7 +173,11 @@ fn choices(calls: &Calls, call: &Call) -> Vec<Vec<Setting>> {
             choices.push(DECODE.map(Some).into_iter().chain([None]).map(Setting::Decode).collect())
         }
         _ if is_gpu => {
+            // `micro` counts rows, so a pass could hold several long ones, and memory is counted for only one.
+            let row_tokens = batch.prompt + batch.group * batch.response;
+            let has_even_rows = workload.prompt_excess(call.node) <= MAX_EXCESS_FOR_MICRO * row_tokens;
             let sizes = MICRO.into_iter().filter(|rows| *rows < whole).chain([whole]);
+            let sizes = sizes.filter(|rows| has_even_rows || *rows == 1);
             choices.push(sizes.map(Some).chain([None]).map(Setting::Micro).collect());
             choices.push([false, true].map(Setting::Sp).into());
         }
