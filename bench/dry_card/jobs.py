@@ -48,6 +48,8 @@ class Job:
     """The value of `RLHF_ALL_REDUCE`."""
     reshards: bool = False
     """Whether its plan must move weights between ranks."""
+    sources: dict[str, str] = field(default_factory=dict)
+    """The files of `data` that replace the program's own, by name."""
     is_plain: bool = False
     """Whether the run gets no flag for its device or its ranks."""
     host_memory_gb: int | None = None
@@ -322,8 +324,9 @@ JOBS = {
         ALGORITHMS / "ppo.rlhf",
         {"base": "Qwen2.5-7B", "judge_at": "Qwen2.5-7B"},
         "Qwen2.5-7B as policy, critic, reference and reward model, the shipped ppo, 16 × 8 responses of up to 512 tokens",
-        params={"prompts": "data/rows.jsonl", "batch": "16", "limit": "512"},
+        params={"batch": "16", "limit": "512"},
         data=data.demonstrations,
+        sources={"prompts": "data/rows.jsonl"},
         card="a100",
         gpus=8,
     ),
@@ -331,8 +334,9 @@ JOBS = {
         ALGORITHMS / "sft.rlhf",
         {"base": "Llama-3-70B"},
         "Llama-3-70B, the shipped sft with LoRA, 32 rows of about 600 tokens and one prompt of 7,000",
-        params={"demos": "data/rows.jsonl", "lora": "16", "batch": "32"},
+        params={"lora": "16", "batch": "32"},
         data=partial(data.demonstrations, longest_prompt=7000),
+        sources={"demos": "data/rows.jsonl"},
         gpus=8,
     ),
     # The mean lengths are 128, 8,000 and 5,000 tokens after truncation.

@@ -122,7 +122,8 @@ def write_inputs(job: Job, folder: Path) -> list[str]:
     if job.data:
         job.data(folder)
         program = shutil.copy(program, folder)
-    return [str(program), *(f"{name}={value}" for name, value in (job.params | models).items())]
+    sources = {name: folder / path for name, path in job.sources.items()}
+    return [str(program), *(f"{name}={value}" for name, value in (job.params | models | sources).items())]
 
 
 def launch(job: Job, inputs: Path, words: list[str], outputs: Path) -> Outcome:
