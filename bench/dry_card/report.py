@@ -52,9 +52,9 @@ def heading(name: str, job: Job) -> str:
 
 
 def text(outcome: Outcome, failures: list[str]) -> str:
-    # The metrics of a run that succeeds are made up, so only its first line, the plan, is worth showing.
+    # The metrics of a run that succeeds are made up, so only the plan before them is worth showing.
     is_whole = outcome.exit_code != 0 or outcome.only_rank
-    parts = [outcome.output.rstrip() if is_whole else outcome.output.partition("\n")[0]]
+    parts = [outcome.output.rstrip() if is_whole else outcome.output.partition("\nrun ")[0]]
     # Ranks with the same ranges do about the same work, so the first stands for them.
     by_ranges = {ranges_of(rank): rank for rank in reversed(outcome.ranks)}
     parts += [range_table(rank) for rank in sorted(by_ranges.values(), key=lambda rank: rank.gpu)]
