@@ -29,6 +29,9 @@ const NOT_VARIABLES: &[&str] = &[
     "PIP_REQUIRE_VIRTUALENV",
     "PIP_USER",
     "UV_CONSTRAINT",
+    // Result codes of the CUDA driver.
+    "CUDA_ERROR_NOT_SUPPORTED",
+    "CUDA_ERROR_UNKNOWN",
     // Parts of variables' names.
     "CONNECTION_STRING",
     "HUGGING_FACE_",
