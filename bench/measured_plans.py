@@ -68,7 +68,8 @@ class Timing:
         return [max(peaks) for peaks in zip(*(run["peak_bytes"] for run in self.runs), strict=True)]
 
     def span(self, call: str) -> Json:
-        return next(span for span in self.forecast["spans"] if span["name"] == call)
+        spans: list[Json] = self.forecast["spans"]
+        return next(span for span in spans if span["name"] == call)
 
 
 class Experiment:
