@@ -31,6 +31,8 @@ pub struct RowLengths {
     pub limit: usize,
     /// Tokens of the longest prompt.
     pub longest_prompt: usize,
+    /// Tokens of the longest response, if the data has the responses.
+    pub longest_answer: Option<usize>,
     /// The row whose prompt and response are longest together: ``row 10 of `mine.csv` ``.
     pub longest_row: String,
     /// Tokens of that row. A sampled response counts at its limit.
@@ -157,6 +159,7 @@ impl<'a> Scan<'a> {
         for (row, tokens) in rows.iter().zip(&counts) {
             let Some(Tokens { prompt, answer }) = *tokens else { continue };
             lengths.longest_prompt = lengths.longest_prompt.max(prompt);
+            lengths.longest_answer = lengths.longest_answer.max(answer);
             let total = prompt + answer.unwrap_or(limit);
             if total > lengths.longest_row_tokens {
                 lengths.longest_row_tokens = total;

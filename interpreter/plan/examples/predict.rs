@@ -46,7 +46,7 @@ fn main() -> Outcome<()> {
                 shapes: &shapes,
                 dtype: Dtype::F32,
                 lengths: MeanLengths { prompt: prompt.parse()?, response: None },
-                longest_prompts: Default::default(),
+                longest_rows: Default::default(),
                 recorded: &[],
                 rewards: &[],
                 limits: PassLimits::OWN,

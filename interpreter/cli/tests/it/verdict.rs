@@ -166,7 +166,18 @@ fn verdict_names_a_long_row_far_into_the_file() {
     let limit = remedies(&refusal).into_iter().find(|remedy| remedy.starts_with("prompt_limit=")).expect(&refusal);
     assert!(!run(limit, 0).contains("P201"));
 
-    assert_contains(&run("steps=3", 0), "may end if it draws a prompt of over 15000 tokens");
+    assert_contains(&run("steps=3", 0), "may end if it draws a prompt of over 16384 tokens");
+}
+
+#[test]
+fn verdict_counts_given_responses_by_the_longest_and_not_by_their_limit() {
+    let machine = machine(32);
+    let plan = format!("plan {SFT} lora=16 limit=100000 --on rtx4090");
+    machine.rlhf(&plan, &[], 0);
+
+    let long = json!({"prompt": "a", "completion": " a".repeat(60_000)});
+    machine.0.write("rows.jsonl", &format!("{}{long}\n", machine.0.read("rows.jsonl")));
+    assert_contains(&machine.rlhf(&plan, &[], 1), "the longest row, row 65 of");
 }
 
 /// Plans jobs that are drawn from these seeds, and follows all advice of those that do not fit.

@@ -8,7 +8,7 @@ use rlhf_hub::progress::Observer;
 use rlhf_lang::graph::{AxisSize, Graph, NodeKind, Schedule, Scope};
 use rlhf_plan::estimate::cluster::DeviceSpec;
 use rlhf_plan::estimate::lengths::RolloutLengths;
-use rlhf_plan::estimate::longest_row::LongestPrompts;
+use rlhf_plan::estimate::longest_row::LongestRows;
 use rlhf_plan::estimate::work::{MeanLengths, RewardTime};
 
 use super::PlanOptions;
@@ -119,9 +119,18 @@ impl DataProfile {
     }
 
     /// The profile as if no prompt exceeded the mean.
-    pub(super) fn without_long_rows(&self) -> DataProfile {
+    pub(super) fn without_long_prompts(&self) -> DataProfile {
         let rows = self.rows.iter().map(|rows| RowLengths { longest_prompt: 0, ..rows.clone() });
         DataProfile { rows: rows.collect(), ..self.clone() }
+    }
+
+    /// The profile as if no prompt and no given response exceeded the mean.
+    pub(super) fn without_long_rows(&self) -> DataProfile {
+        let mut data = self.without_long_prompts();
+        for rows in &mut data.rows {
+            rows.longest_answer = rows.mean_answer.map(|mean| mean.ceil() as usize);
+        }
+        data
     }
 
     /// Tokens of the step's prompts, from the median to the longest.
@@ -131,7 +140,7 @@ impl DataProfile {
     }
 
     /// Leaves longer prompts out of the step.
-    pub(super) fn limit_prompts(&mut self, tokens: usize) {
+    pub fn limit_prompts(&mut self, tokens: usize) {
         self.lengths.prompt = self.lengths.prompt.min(tokens as f64);
         for rows in self.rows.iter_mut().filter(|rows| rows.is_in_step) {
             rows.longest_prompt = rows.longest_prompt.min(tokens);
@@ -163,13 +172,19 @@ impl DataProfile {
         Some(rows as f64 / graph.most(batch)? as f64)
     }
 
-    /// The prompts for which memory is counted.
-    pub(super) fn longest_prompts(&self) -> LongestPrompts {
-        let mut longest = LongestPrompts::default();
+    /// The rows for which memory is counted.
+    pub(super) fn longest_rows(&self, graph: &Graph) -> LongestRows {
+        // An `answer` call that was not measured may reach its limit.
+        let answers = self.rows.iter().filter_map(|rows| rows.longest_answer);
+        let answer_calls = graph.kinds().filter(|kind| matches!(kind, NodeKind::Answer { .. })).count();
+        let answer = answers.clone().max().filter(|tokens| *tokens > 0 && answers.count() == answer_calls);
+
+        let mut longest = LongestRows { answer, ..LongestRows::default() };
         for rows in &self.rows {
-            // The cost model adds a response at its limit, which the data's own response may not reach.
-            let tokens = rows.longest_prompt.min(rows.longest_row_tokens.saturating_sub(rows.limit));
-            let of_scope = if rows.is_in_step { &mut longest.trained } else { &mut longest.evaluated };
+            // The cost model adds the longest response, which need not be that of the longest prompt.
+            let response = rows.longest_answer.and(answer).map_or(rows.limit, |tokens| tokens.min(rows.limit));
+            let tokens = rows.longest_prompt.min(rows.longest_row_tokens.saturating_sub(response));
+            let of_scope = if rows.is_in_step { &mut longest.trained_prompt } else { &mut longest.evaluated_prompt };
             *of_scope = tokens.max(*of_scope);
         }
         longest

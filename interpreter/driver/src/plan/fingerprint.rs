@@ -52,7 +52,7 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
         dtype: Dtype::F32,
         // Sequence lengths depend on the data, not on the program.
         lengths: MeanLengths { prompt: 1.0, response: None },
-        longest_prompts: Default::default(),
+        longest_rows: Default::default(),
         recorded: &[],
         rewards: &[],
         limits: PassLimits::OWN,

@@ -177,7 +177,7 @@ fn search_or_estimate(
         let _searching = observer.begin(Task::Wait { label });
         planner.review(&devices, &Constraint::Free(Vec::from_iter(own_plan)))?
     };
-    let Verdict { placement, cluster, forecast, runners_up, optimality_gap, warnings } = verdict;
+    let Verdict { placement, cluster, forecast, runners_up, optimality_gap, warnings, .. } = verdict;
     diagnostics.extend(warnings);
 
     // The advice needs the time of the program with another `stale:`: on the given placement, or else after a new

@@ -1,5 +1,6 @@
 //! The one decision behind `run`, `plan`, `check`, `sweep` and `launch`: where a program's calls go, or why they do not fit.
 
+use rlhf_check::RowLengths;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::Graph;
 use rlhf_plan::estimate::advice;
@@ -67,6 +68,8 @@ pub struct Verdict {
     pub optimality_gap: Option<f64>,
     /// The ways in which memory may not suffice after all.
     pub warnings: Vec<Diagnostic>,
+    /// Tokens of the longest prompt that the plan holds, if the data has longer ones.
+    pub prompt_limit: Option<usize>,
 }
 
 /// The memory of a plan against that of its devices, from best to worst.
@@ -96,7 +99,15 @@ impl Fit {
 impl Verdict {
     fn new(placement: Placement, cluster: &Cluster, forecast: Forecast) -> Verdict {
         let cluster = cluster.clone();
-        Verdict { placement, cluster, forecast, runners_up: vec![], optimality_gap: None, warnings: vec![] }
+        Verdict {
+            placement,
+            cluster,
+            forecast,
+            runners_up: vec![],
+            optimality_gap: None,
+            warnings: vec![],
+            prompt_limit: None,
+        }
     }
 
     /// Whether the devices and their hosts have enough memory.
@@ -136,36 +147,35 @@ impl<'a> Planner<'a> {
         }
 
         shortage.level = Level::Error;
-        if !(Planner { data: &self.data.without_long_rows(), ..*self }).can_fit(devices, constraint) {
+        let fits_with = |data: DataProfile| Planner { data: &data, ..*self }.can_fit(devices, constraint);
+        if !fits_with(self.data.without_long_prompts()) {
+            let longest_answer = self.data.longest_row(|rows| rows.longest_answer.is_some());
+            blame_row(&mut shortage, longest_answer.filter(|_| fits_with(self.data.without_long_rows())));
             return Err(Error::from(shortage).blame_device());
         }
 
-        let for_shorter_rows = self.best_for_shorter_rows(devices, constraint);
-        let is_step_to_blame = for_shorter_rows.is_some();
-        if let Some(row) = self.data.longest_row(|rows| rows.is_in_step == is_step_to_blame) {
-            shortage.message += &format!(
-                "; the cause is the longest row, {}, which takes {} tokens with its response",
-                row.longest_row, row.longest_row_tokens
-            );
+        let Some((tokens, verdict)) = self.best_for_shorter_prompts(devices, constraint) else {
+            blame_row(&mut shortage, self.data.longest_row(|rows| !rows.is_in_step));
+            *shortage.help.get_or_insert_default() += "\nevaluations skip no rows, so remove that one from its file";
+            return Err(shortage.into());
+        };
+        blame_row(&mut shortage, self.data.longest_row(|rows| rows.is_in_step));
+        if self.data.reads_all_rows(self.graph, self.iterations) {
+            return Err(shortage.into());
         }
 
-        // A run may end before it meets the rows that are too long.
-        match for_shorter_rows {
-            Some((tokens, verdict)) if !self.data.reads_all_rows(self.graph, self.iterations) => {
-                shortage.message += &format!("; the run may end if it draws a prompt of over {tokens} tokens");
-                Ok(Verdict { warnings: vec![as_warning(shortage)], ..verdict })
-            }
-            _ => Err(shortage.into()),
-        }
+        // The run may end before it meets the rows that are too long.
+        shortage.message += &format!("; the run may end if it draws a prompt of over {tokens} tokens");
+        Ok(Verdict { warnings: vec![as_warning(shortage)], prompt_limit: Some(tokens), ..verdict })
     }
 
-    /// Halves the length of the step's longest prompt until a plan fits. Returns that length with the plan.
-    fn best_for_shorter_rows(&self, devices: &Devices, constraint: &Constraint) -> Option<(usize, Verdict)> {
-        let mean = self.data.lengths.prompt.ceil() as usize;
+    /// Limits the step's prompts to ever smaller powers of two, until a plan fits. Returns that limit with the plan.
+    fn best_for_shorter_prompts(&self, devices: &Devices, constraint: &Constraint) -> Option<(usize, Verdict)> {
+        let mean = self.data.lengths.prompt as usize;
         let mut tokens = self.data.upper_half_of_prompts()?.end;
         let mut data = self.data.clone();
         while tokens > mean {
-            tokens = mean.max(tokens / 2);
+            tokens = mean.max(tokens.next_power_of_two() / 2);
             data.limit_prompts(tokens);
             let planner = Planner { data: &data, ..*self };
             if planner.can_fit(devices, constraint) {
@@ -303,7 +313,8 @@ impl<'a> Planner<'a> {
         let of_plan = has_plan.then(|| advice::lack_of_memory(&calls, &closest.placement, &closest.forecast));
         let mut shortage = of_plan.flatten().unwrap_or_else(|| advice::too_small(&calls, &closest.forecast));
         if closest.fit() == Fit::HostFull && devices.is_host_measured {
-            shortage.help = Some("free some host memory, request more for the job, or use more GPUs".into());
+            shortage.help =
+                Some("that much is left beside the ranks' processes; free some, request more, or use more GPUs".into());
         }
 
         if let Some(sentence) = remedies::describe_fitting_settings(self, devices, constraint) {
@@ -311,5 +322,14 @@ impl<'a> Planner<'a> {
         }
         devices.mention_other_processes(&mut shortage);
         shortage
+    }
+}
+
+/// Names a row as the cause of a shortage.
+fn blame_row(shortage: &mut Diagnostic, rows: Option<&RowLengths>) {
+    if let Some(RowLengths { longest_row, longest_row_tokens, .. }) = rows {
+        shortage.message += &format!(
+            "; the cause is the longest row, {longest_row}, which takes {longest_row_tokens} tokens with its response"
+        );
     }
 }

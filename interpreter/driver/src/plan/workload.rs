@@ -101,7 +101,7 @@ pub fn calls<'g>(graph: &'g Graph, shapes: &'g [ModelShape], data: &'g DataProfi
         shapes,
         dtype: cluster.device.default_dtype(),
         lengths: data.lengths,
-        longest_prompts: data.longest_prompts(),
+        longest_rows: data.longest_rows(graph),
         recorded: &data.recorded,
         rewards: &data.rewards,
         limits: match std::env::var("RLHF_TEST_SIZES").as_deref() {

@@ -130,6 +130,10 @@ impl Placing<'_> {
             verdict = planner.decide(&own, &Constraint::Fixed(verdict.placement))?;
         }
 
+        if let Some(tokens) = verdict.prompt_limit {
+            placed.data.limit_prompts(tokens);
+        }
+
         let ranks = verdict.placement.ranks;
         let one_gpu = devices.exactly(1).filter(|_| ranks > 1 && self.run.earlier.is_none());
         placed.one_gpu_suffices = one_gpu.is_some_and(|one| planner.can_fit(&one, constraint));

@@ -13,7 +13,7 @@ use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::lengths::RunLengths;
-use rlhf_plan::estimate::longest_row::LongestPrompts;
+use rlhf_plan::estimate::longest_row::LongestRows;
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, RewardTime, Workload};
 use rlhf_plan::job::PLAN;
@@ -37,7 +37,7 @@ pub struct ForecastInputs {
     rewards: Vec<RewardTime>,
     limits: PassLimits,
     #[serde(default)]
-    longest_prompts: LongestPrompts,
+    longest_rows: LongestRows,
     /// Processes that started the ranks.
     pub tasks: usize,
 }
@@ -60,7 +60,7 @@ struct Checksummed {
 impl ForecastInputs {
     /// The inputs from which a forecast was made.
     pub fn of(costs: &Costs, forecast: &Forecast, tasks: usize) -> ForecastInputs {
-        let Workload { graph, shapes, rewards, limits, longest_prompts, .. } = costs.workload;
+        let Workload { graph, shapes, rewards, limits, longest_rows, .. } = costs.workload;
         let models = graph.models.iter().zip(shapes);
         ForecastInputs {
             cluster: costs.cluster.clone(),
@@ -70,7 +70,7 @@ impl ForecastInputs {
                 .collect(),
             rewards: rewards.to_vec(),
             limits,
-            longest_prompts,
+            longest_rows,
             tasks,
         }
     }
@@ -105,7 +105,7 @@ pub fn with_costs<T>(
     lengths: &RunLengths,
     estimate: impl FnOnce(Costs, &Placement) -> T,
 ) -> Option<T> {
-    let ForecastInputs { cluster, place, models, rewards, limits, longest_prompts, .. } = inputs;
+    let ForecastInputs { cluster, place, models, rewards, limits, longest_rows, .. } = inputs;
     let mut graph = run.graph().filter(|graph| graph.models.len() == models.len())?;
     for (model, stored) in graph.models.iter_mut().zip(&models) {
         model.dtype = stored.dtype;
@@ -124,7 +124,7 @@ pub fn with_costs<T>(
         shapes: &shapes,
         dtype: cluster.device.default_dtype(),
         lengths: MeanLengths { prompt: mean.prompt.ceil(), response: Some(mean.response) },
-        longest_prompts,
+        longest_rows,
         recorded: &lengths.rollouts,
         rewards: &rewards,
         limits,

@@ -98,7 +98,7 @@ impl Job {
             shapes: &shapes,
             dtype: Dtype::Bf16,
             lengths: MeanLengths { prompt: self.tokens[0] as f64, response: Some(self.tokens[1] as f64) },
-            longest_prompts: Default::default(),
+            longest_rows: Default::default(),
             recorded: &[],
             rewards: &[],
             limits: PassLimits::of(&graph),

@@ -8,21 +8,23 @@ use super::simulate::{Call, Calls};
 use super::work::{Batch, Work, Workload};
 use crate::layout::Layout;
 
-/// Tokens of the longest prompts, each of which memory must hold with a response at its limit. 0 stands for the mean.
+/// Tokens of the longest prompts, each of which memory must hold with the longest response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LongestPrompts {
-    /// Among the rows of the step.
-    pub trained: usize,
-    /// Among the rows of evaluations.
-    pub evaluated: usize,
+pub struct LongestRows {
+    /// Among the rows of the step; 0 stands for the mean.
+    pub trained_prompt: usize,
+    /// Among the rows of evaluations; 0 stands for the mean.
+    pub evaluated_prompt: usize,
+    /// The longest response that an `answer` call reads; `None` stands for its limit.
+    pub answer: Option<usize>,
 }
 
 impl Workload<'_> {
     /// Tokens by which the longest prompt of a call exceeds the mean.
     pub(crate) fn prompt_excess(&self, call: NodeId) -> f64 {
         let longest = match self.graph.dag.node(call).scope {
-            Scope::Step => self.longest_prompts.trained,
-            _ => self.longest_prompts.evaluated,
+            Scope::Step => self.longest_rows.trained_prompt,
+            _ => self.longest_rows.evaluated_prompt,
         };
         (longest as f64 - self.lengths.prompt).max(0.0)
     }

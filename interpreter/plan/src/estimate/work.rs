@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::coupling::Coupling;
 use crate::estimate::lengths::RolloutLengths;
-use crate::estimate::longest_row::LongestPrompts;
+use crate::estimate::longest_row::LongestRows;
 use crate::estimate::memory;
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
@@ -22,8 +22,8 @@ pub struct Workload<'g> {
     pub dtype: Dtype,
     /// Mean lengths of prompts and responses.
     pub lengths: MeanLengths,
-    /// The prompts for which memory is counted.
-    pub longest_prompts: LongestPrompts,
+    /// The rows for which memory is counted.
+    pub longest_rows: LongestRows,
     /// The lengths of a run's rollouts. They replace the sample around the means for the rollouts of the same names.
     pub recorded: &'g [RolloutLengths],
     /// The time of each external reward, in the graph's order; 0 if unknown.
@@ -296,9 +296,13 @@ impl Workload<'_> {
             None
         };
 
+        let is_answer = matches!(graph.maker(rollout), Some(NodeKind::Answer { .. })) && turns.is_none();
+        let longest_answer =
+            self.longest_rows.answer.filter(|_| is_answer).map_or(f64::INFINITY, |tokens| tokens as f64);
+
         let rollout = graph.rollout(rollout);
         let size = |axis| self.size(axis);
-        let limit = size(rollout.tokens);
+        let limit = size(rollout.tokens).min(longest_answer);
         Batch {
             prompts: size(rollout.rows) * rollout.over.iter().copied().map(size).product::<f64>(),
             group: rollout.group.map_or(1.0, size),

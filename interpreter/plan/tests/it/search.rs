@@ -82,7 +82,7 @@ fn with_calls<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl
         shapes: &shapes,
         dtype: Dtype::Bf16,
         lengths: MeanLengths { prompt: 256.0, response: None },
-        longest_prompts: Default::default(),
+        longest_rows: Default::default(),
         recorded: &[],
         rewards: &[],
         limits: PassLimits::OWN,

@@ -106,7 +106,7 @@ impl Job {
             shapes: &self.shapes,
             dtype: Dtype::Bf16,
             lengths: self.lengths,
-            longest_prompts: Default::default(),
+            longest_rows: Default::default(),
             recorded: &[],
             rewards: &[],
             limits: PassLimits::of(&self.graph),
