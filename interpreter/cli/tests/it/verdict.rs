@@ -94,6 +94,10 @@ fn verdict_keeps_what_the_user_has_fixed() {
     assert_contains(&run("lora=8 --ranks 8", 0), "train policy on gpus(0, 8) { dp: 8 }");
     assert_contains(&run("--ranks 6", 0), "plan 6 ranks");
     assert_contains(&run("--layout d8", 1), "P201");
+    assert_contains(
+        &machine.rlhf(&format!("plan {SFT} --ranks 6"), &[EIGHT_GPUS], 0),
+        r#"gpus: 6, device: "h100-80g""#,
+    );
 }
 
 #[test]
@@ -127,7 +131,10 @@ fn verdict_prefers_idle_gpus() {
     machine.run("--ranks 2", &[four, ("RLHF_DRY_BUSY", "02"), ("CUDA_VISIBLE_DEVICES", "7,GPU-5e,5,4")], "cuda");
     machine.assert_rank_had("CUDA_VISIBLE_DEVICES=4,GPU-5e,5,7");
 
-    assert_contains(&machine.run("", &[four, ("RLHF_DRY_BUSY", "0123")], "cuda"), "of 42.8 GB");
+    assert_contains(
+        &machine.run("", &[four, ("RLHF_DRY_BUSY", "0123")], "cuda"),
+        "other processes use 4 GPUs, `--ranks 4` uses all",
+    );
 }
 
 #[test]

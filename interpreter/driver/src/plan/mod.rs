@@ -40,7 +40,7 @@ use verdict::{Constraint, Goal, Planner, Verdict};
 #[derive(Clone, Debug, Default)]
 pub struct PlanOptions {
     /// The cluster: `2x8:h100-80g`, a file such as `cluster.toml`, `local` or `gpus`. By default the one that the plan or the
-    /// program names, else this machine: its GPUs if a new run without flags would take them.
+    /// program names, else this machine: its GPUs if a new run would take them.
     pub on: Option<String>,
     /// A placement to estimate instead of searching; with `ranks` alone, the number of ranks on this machine.
     pub placement: PlacementOptions,
@@ -242,7 +242,7 @@ fn target_devices(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) ->
                 return Err(unknown.into());
             }
         }),
-        (None, None) if ranks.is_none() && takes_gpus(options)? => Devices::any_gpus()?,
+        (None, None) if takes_gpus(options, ranks.unwrap_or(1))? => Devices::read("gpus", ranks)?,
         (None, None) => Devices::read("local", ranks)?,
     };
 
@@ -259,8 +259,8 @@ fn target_devices(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) ->
     }
 }
 
-/// Whether a run without flags would try this machine's GPUs.
-fn takes_gpus(options: &PlanOptions) -> Result<bool> {
+/// Whether a run of so many ranks would try this machine's GPUs.
+fn takes_gpus(options: &PlanOptions, ranks: usize) -> Result<bool> {
     // Looking for a GPU starts a Python interpreter, possibly the project's own, which `no_scripts` forbids.
-    Ok(!options.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) && !gpus::all().is_empty())
+    Ok(!options.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) && gpus::all().len() >= ranks)
 }

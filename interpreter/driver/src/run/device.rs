@@ -136,10 +136,10 @@ pub(super) fn gpu_line(choice: &DeviceChoice, placed: &Placed) -> Option<String>
         line += &format!(" (GPU {})", Vec::from_iter(placed.gpus.iter().map(|gpu| gpus::id(gpu.ordinal))).join(", "));
     }
 
-    let busy = all.iter().filter(|gpu| !gpu.is_idle() && !placed.gpus.contains(gpu)).count();
+    let busy = all.iter().filter(|gpu| !gpu.is_idle()).count();
     let remarks = [
         (busy > 0).then(|| format!("other processes use {}", number::count(busy, "GPU"))),
-        (has_chosen_count && busy == 0 && taken < all.len()).then(|| format!("`--ranks {}` uses all", all.len())),
+        (has_chosen_count && placed.placement.ranks < all.len()).then(|| format!("`--ranks {}` uses all", all.len())),
         has_chosen_device.then(|| "`--device cpu` uses the CPU".into()),
     ];
     let remarks = Vec::from_iter(remarks.into_iter().flatten()).join(", ");
