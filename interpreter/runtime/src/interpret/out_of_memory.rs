@@ -13,7 +13,7 @@ use crate::frame::Frame;
 use crate::rollout::RolloutCall;
 
 /// A prompt of a batch, with its response if that is known.
-struct Sequence {
+struct SequenceTokens {
     rollout: RolloutId,
     /// The prompt's index in the rollout.
     prompt: usize,
@@ -78,13 +78,13 @@ impl Rank<'_> {
     }
 
     /// The prompts of a `generate` call. `None` if they depend on responses, which other ranks may hold.
-    fn prompts_to_sample(&self, node: &Node, frame: &Frame) -> Option<Vec<Sequence>> {
+    fn prompts_to_sample(&self, node: &Node, frame: &Frame) -> Option<Vec<SequenceTokens>> {
         let call = RolloutCall::of(self.setup, node).ok()?;
         rlhf_text::row::RowCompiler::new(self.setup.graph).compile(call.prompt).known()?;
 
         let prompts = call.prompts(frame).ok()?;
         let tokenized = call.tokenize(&prompts, 0..prompts.len(), frame).ok()?;
-        let sequences = tokenized.iter().enumerate().map(|(prompt, ids)| Sequence {
+        let sequences = tokenized.iter().enumerate().map(|(prompt, ids)| SequenceTokens {
             rollout: call.rollout,
             prompt,
             prompt_tokens: ids.len(),
@@ -115,13 +115,13 @@ impl Rank<'_> {
 }
 
 /// The sequences of a call's forward passes.
-fn scored_sequences(node: &Node, frame: &Frame) -> Vec<Sequence> {
+fn scored_sequences(node: &Node, frame: &Frame) -> Vec<SequenceTokens> {
     let mut sequences = vec![];
     for forward in node.kind.forwards() {
         let Some(lengths) = frame.rollouts.get(&forward.rollout) else { continue };
         for response in 0..lengths.prompts() * lengths.group() {
             let prompt = response / lengths.group();
-            sequences.push(Sequence {
+            sequences.push(SequenceTokens {
                 rollout: forward.rollout,
                 prompt,
                 prompt_tokens: lengths.prompt(prompt),
