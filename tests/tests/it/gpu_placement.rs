@@ -57,7 +57,7 @@ fn slow_plain_run_moves_weights_between_small_idle_gpus_and_keeps_its_numbers() 
 
     // On large GPUs a new run would take one.
     let plan = scene.read("plain/plan.rlhf");
-    let (code, output) = run(&scene, "--resume plain --iterations 4 --no-save", &[("RLHF_GPU_COUNT", "3")]);
+    let (code, output) = run(&scene, "--resume plain --iterations 4", &[("RLHF_GPU_COUNT", "3")]);
     assert!(code == 0 && output.contains("plan 2 ranks"), "{output}");
     assert_eq!(scene.read("plain/plan.rlhf"), plan);
     assert_same_run(&scene, "plain", "cpu");
@@ -77,12 +77,12 @@ def score(response):
     let row = |index: usize| format!("{}\n", json!({"prompt": format!("{index}{}", "+1".repeat(index))}));
     scene.write("rows.jsonl", &String::from_iter((1..=12).map(row)));
 
-    // The held-out rows make a row's position in the run differ from that in the file.
+    // Row 12 and three others are held out, so row 11 of the file is the eighth of the run.
     let words = "grpo prompts=rows.jsonl score=reward.py:score base=./model form=plain held=0.3 batch=12 group=2 limit=2 --out run";
     let (code, output) = run(&scene, words, &[]);
     assert!(code == 1 && output.contains("` on rank 0 ran out of memory"), "{output}");
     assert!(
-        output.contains("the longest row of its batch is row 12 of") && output.contains("prompt of 26 tokens"),
+        output.contains("the longest row of its batch is row 11 of") && output.contains("prompt of 24 tokens"),
         "{output}"
     );
     assert!(scene.exists("run/out-of-memory.json"));
