@@ -85,7 +85,8 @@ impl Placing<'_> {
         let mut constraint = self.constraint();
         let mut replanned = None;
         if let (Some(earlier), true) = (earlier, is_auto) {
-            let (chosen, reason) = replan::choose(earlier, &planner, allocation, &devices, self.observer);
+            let (chosen, reason) =
+                replan::choose(earlier, &planner, allocation, &devices, &self.request.options.observer);
             replanned = Some((chosen.clone(), reason));
             constraint = if self.has_gpus() { Constraint::Preferred(chosen) } else { Constraint::Fixed(chosen) };
         }
