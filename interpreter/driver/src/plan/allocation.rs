@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use rlhf_lang::diag::{Code, Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number::count;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::job::{DeviceType, Job};
 use rlhf_plan::placement::Placement;
 
+use crate::error::as_warning;
 use crate::hardware::cluster;
 use crate::launch::LauncherEnv;
 use crate::{Error, Result};
@@ -209,5 +210,5 @@ fn numbered(noun: &str, numbers: &[usize]) -> String {
 }
 
 fn idle_warning(message: String) -> Diagnostic {
-    Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::IdleMesh, message) }
+    as_warning(Diagnostic::bare(Code::IdleMesh, message))
 }

@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rlhf_lang::diag::{Diagnostic, Level, NO_CODE};
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_plan::job::Job;
 use rlhf_reports::{Input, InputKind};
 
 use super::reporter::Reporter;
 use super::validate::Validated;
+use crate::error::as_warning;
 use crate::run_dir::inputs;
 use crate::run_dir::manifest::Manifest;
 
@@ -39,7 +40,7 @@ pub fn compare(
             InputKind::Data | InputKind::Weights | InputKind::Template => continue,
         };
         let warning = Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help);
-        reporter.diagnostic(Diagnostic { level: Level::Warning, ..warning });
+        reporter.diagnostic(as_warning(warning));
     }
     Ok(current)
 }

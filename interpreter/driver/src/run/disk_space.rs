@@ -4,13 +4,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rlhf_checkpoint::files::BASE_SUFFIX;
-use rlhf_lang::diag::{Diagnostic, Level, NO_CODE};
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::display::number::bytes;
 use rlhf_plan::job::{BEST, END_STATE, KEPT, RESUME, STAGING};
 use rlhf_plan::shape::ModelShape;
 
 use super::save_size::{SaveSettings, SaveSize};
 use crate::Result;
+use crate::error::as_warning;
 use crate::run_dir::saved_model::is_model;
 
 /// The least that a run's manifest, job, logs and plots take, in bytes.
@@ -67,7 +68,7 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
     if cannot_save_once {
         return Err(error.into());
     }
-    Ok(vec![Diagnostic { level: Level::Warning, ..error }])
+    Ok(vec![as_warning(error)])
 }
 
 /// Whether a directory's file system has hard links. Without them, as on a mounted bucket, kept checkpoints are copies.

@@ -19,7 +19,7 @@ use super::placing::Placing;
 use super::save_size::SaveSettings;
 use super::validate::{Validated, validate};
 use super::{Origin, Request, RunOptions, disk_space, keep, models, prepare};
-use crate::error::has_errors;
+use crate::error::{as_warning, has_errors};
 use crate::plan::allocation::Allocation;
 use crate::plan::{placement, workload};
 use crate::run_dir::create;
@@ -58,7 +58,7 @@ pub fn check_job(
 
     let Some(run) = validate(&request, &options.observer)? else {
         let idle = Diagnostic::bare(NO_CODE, "the run has completed all its iterations, so the job will end at once");
-        let warning = Diagnostic { level: Level::Warning, ..idle.help("a larger `steps=N` extends it") };
+        let warning = as_warning(idle.help("a larger `steps=N` extends it"));
         return Ok(JobCheck { warnings: vec![warning], ..JobCheck::default() });
     };
     let findings = check_validated(&request, &run, submission).map_err(|error| error.with_sources(&run.sources))?;
@@ -106,7 +106,7 @@ pub(super) fn downgrade_to_warning(mut diagnostic: Diagnostic) -> Diagnostic {
         return diagnostic;
     }
     let advice = diagnostic.help.take().map_or(String::new(), |help| help + "\n");
-    Diagnostic { level: Level::Warning, ..diagnostic }
+    as_warning(diagnostic)
         .help(advice + "this was found on the submitting machine; the job fails if it holds on the nodes too")
 }
 
