@@ -1,12 +1,12 @@
 //! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled. A run that
 //! has taken the GPUs by itself, and cannot start on them, is launched again: with a smaller plan, on one GPU, or on the CPU.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use rlhf_base::fault_policy::FaultPolicy;
-use rlhf_lang::diag::Code;
+use rlhf_lang::diag::{Code, Diagnostic};
 
 use super::device::{self, CpuFallback, DeviceChoice};
 use super::reporter::{GpuAttempt, Reporter};
@@ -80,28 +80,13 @@ pub(super) fn run(
                 return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
             }
 
-            // Ranks that were launched have left a directory without a save, in which the run begins again.
             let RunSummary { dir, ranks, .. } = reporter.summary;
             let is_out_of_memory = failed_plan::stamp(&dir) != known_failure;
             let has_launched = outcome.is_ok();
-            if has_launched {
-                request.options.out = Some(dir.clone());
-                request.options.continues = true;
-            }
-
-            if is_out_of_memory && !request.follows_out_of_memory {
-                device_warnings.push(as_warning(failure));
-                request.follows_out_of_memory = true;
-            } else if one_gpu_suffices {
-                device_warnings.push(device::one_gpu_warning(failure, ranks));
-                request.options.placement.ranks = Some(1);
-                // The memory of a sharded plan says nothing about that of one GPU.
-                request.follows_out_of_memory = false;
-                let _ = std::fs::remove_file(dir.join(failed_plan::FILE));
-            } else {
-                fallback =
-                    Some(if has_launched { CpuFallback::Failed(failure) } else { CpuFallback::Refused(failure) });
-                request.options.device = Some(DeviceType::Cpu);
+            let start = FailedStart { failure, dir, ranks, has_launched, is_out_of_memory, one_gpu_suffices };
+            match fall_back(&mut request, start) {
+                Fallback::Gpus(warning) => device_warnings.push(warning),
+                Fallback::Cpu(reason) => fallback = Some(reason),
             }
 
             known_warnings = warnings;
@@ -158,6 +143,47 @@ pub(super) fn run(
             request.options.continues = true;
         }
         validated = validate(&request, &Reporter::new(&request, events))?;
+    }
+}
+
+/// A launch that could not start on the GPUs that the run chose.
+struct FailedStart {
+    failure: Diagnostic,
+    dir: PathBuf,
+    ranks: usize,
+    has_launched: bool,
+    is_out_of_memory: bool,
+    one_gpu_suffices: bool,
+}
+
+/// The device of the launch after a [`FailedStart`], with the reason that the user is given.
+enum Fallback {
+    Gpus(Diagnostic),
+    Cpu(CpuFallback),
+}
+
+/// Changes `request` to the first fallback that applies: a smaller plan, one GPU, or the CPU.
+fn fall_back(request: &mut Request, start: FailedStart) -> Fallback {
+    let FailedStart { failure, dir, ranks, has_launched, is_out_of_memory, one_gpu_suffices } = start;
+
+    // Ranks that were launched have left a directory without a save, in which the run begins again.
+    if has_launched {
+        request.options.out = Some(dir.clone());
+        request.options.continues = true;
+    }
+
+    if is_out_of_memory && !request.follows_out_of_memory {
+        request.follows_out_of_memory = true;
+        Fallback::Gpus(as_warning(failure))
+    } else if one_gpu_suffices {
+        request.options.placement.ranks = Some(1);
+        // The memory of a sharded plan says nothing about that of one GPU.
+        request.follows_out_of_memory = false;
+        let _ = std::fs::remove_file(dir.join(failed_plan::FILE));
+        Fallback::Gpus(device::one_gpu_warning(failure, ranks))
+    } else {
+        request.options.device = Some(DeviceType::Cpu);
+        Fallback::Cpu(if has_launched { CpuFallback::Failed(failure) } else { CpuFallback::Refused(failure) })
     }
 }
 
