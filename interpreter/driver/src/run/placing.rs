@@ -27,6 +27,8 @@ use crate::{Error, PlacementOptions, Result};
 
 /// The part of an iteration that a search must save to be advised to a run that has not searched.
 const NOTABLE_SAVING: f64 = 0.2;
+/// The shortest iteration for which a search is advised.
+const NOTABLE_SECONDS: f64 = 1.0;
 
 /// The parts of a GPU and of a host that count as free where a plan cannot go by what is free.
 const FREE_ON_GPU: f64 = 0.98;
@@ -220,9 +222,16 @@ impl Placing<'_> {
             return (verdict.placement != *preferred).then(|| reason.into());
         }
 
+        // A plan that replaced the preferred one was searched as `--plan auto` would, unless `decide` left a margin.
+        let is_searched = verdict.placement != *preferred && !self.plans_for_other_machines();
+        // Only the first process shows the advice.
+        if is_searched || !self.request.is_first() || verdict.forecast.seconds < NOTABLE_SECONDS {
+            return None;
+        }
+
         let searched = Planner { goal: Goal::AnyFit, ..*planner }.best(devices, &Constraint::Free(vec![]));
         let saving = 1.0 - searched.forecast.seconds / verdict.forecast.seconds;
-        (searched.fits() && saving >= NOTABLE_SAVING && verdict.forecast.seconds >= 1.0)
+        (searched.fits() && saving >= NOTABLE_SAVING)
             .then(|| format!("`--plan auto` is forecast to save {} of an iteration", number::percent(saving)))
     }
 
