@@ -1,4 +1,4 @@
-//! What ranks must work around in this machine's CUDA driver.
+//! Quirks of this machine's CUDA driver that ranks must work around.
 
 use std::path::{Path, PathBuf};
 

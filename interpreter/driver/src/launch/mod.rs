@@ -31,7 +31,7 @@ pub use process_groups::while_ranks_are_suspended;
 pub use ranks::{Cause, Ranks};
 pub use single_rank::SingleRank;
 
-/// What is needed to spawn ranks on this machine.
+/// The executable, libraries and settings with which ranks are spawned on this machine.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     /// Path of `rlhf-rank`.

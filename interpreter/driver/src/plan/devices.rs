@@ -97,7 +97,7 @@ impl Devices {
         self
     }
 
-    /// The same GPUs once other processes have ended; `None` if all are idle.
+    /// These GPUs with the memory that is free once other processes have ended; `None` if all are idle.
     pub fn when_idle(&self) -> Option<Devices> {
         self.gpus.iter().find(|gpu| !gpu.is_idle())?;
         let emptied = self.gpus.iter().map(|gpu| Gpu { free: gpu.memory, ..gpu.clone() });

@@ -14,7 +14,7 @@ pub struct Complexity {
     details: usize,
 }
 
-/// What a plan avoids at any cost within the tolerance. Earlier fields take precedence.
+/// The counts that a plan minimises at any cost within the tolerance. Earlier fields take precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Structure {
     /// Devices in use, rounded up to a power of two: seven with a pipeline are not simpler than eight without.

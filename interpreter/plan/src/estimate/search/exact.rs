@@ -99,7 +99,7 @@ struct Search<'s, 'c> {
     areas: Vec<f64>,
     /// Lower bound on the critical path from each call's start.
     paths: Vec<f64>,
-    /// The same up to the update that the first call of the next iteration waits for.
+    /// Lower bound on the critical path from each call's start to the update that the next iteration's first call waits for.
     paths_to_update: Vec<f64>,
     options: Vec<Vec<(f64, Mesh)>>,
     /// Whether iterations may overlap.

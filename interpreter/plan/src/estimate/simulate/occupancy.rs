@@ -83,7 +83,7 @@ pub struct RangeMemory {
     pub largest: Option<NodeId>,
     /// Bytes of weights, gradients and optimizer state during a training pass at most, with those that are reloaded then.
     pub(crate) held_in_training: u64,
-    /// The same during a scoring pass.
+    /// Bytes of weights, gradients and optimizer state during a scoring pass at most, with those that are reloaded then.
     pub(crate) held_in_scoring: u64,
 }
 
