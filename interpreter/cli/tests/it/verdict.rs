@@ -62,6 +62,7 @@ fn verdict_of_run_plan_and_check_is_the_same() {
     let calls = |file: &str| {
         Vec::from_iter(machine.0.read(file).lines().filter(|line| line.contains(" on gpus(")).map(String::from))
     };
+    assert!(!calls("run/plan.rlhf").is_empty());
     for on in ["", "--on gpus"] {
         machine.rlhf(&format!("plan {SFT} {on} -o found.rlhf"), &[EIGHT_GPUS], 0);
         assert_eq!(calls("found.rlhf"), calls("run/plan.rlhf"));
