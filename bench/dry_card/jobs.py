@@ -156,8 +156,9 @@ JOBS = {
     "gemma4": made_up(
         ALGORITHMS / "dapo.rlhf",
         {"base": "gemma-4-E2B"},
-        "gemma-4-E2B, the shipped dapo with LoRA, 4 × 8 responses of up to 1,024 tokens",
-        params={"lora": "16", "batch": "4", "limit": "1024", "margin": "256", "held": "none"},
+        "gemma-4-E2B, the shipped dapo with LoRA, 40 × 2 responses of up to 1,024 tokens",
+        # The forecast is for full passes, which small groups make.
+        params={"lora": "16", "batch": "40", "group": "2", "limit": "1024", "margin": "256", "held": "none"},
         iterations=1,
         mean_length=600,
     ),
