@@ -215,6 +215,30 @@ impl Conversation {
         Conversation { messages: [&self.messages[..], messages].concat().into(), ..self.clone() }
     }
 
+    /// The text of the user's last message, or the plain text; empty if there is neither.
+    pub(crate) fn question(&self) -> Cow<'_, str> {
+        self.question_index().map_or("".into(), |index| self.messages[index].text())
+    }
+
+    /// A copy with texts around its [question](Conversation::question). Without one, they become a new user message.
+    pub(crate) fn around_question(&self, before: &str, after: &str) -> Conversation {
+        let Some(index) = self.question_index() else {
+            return self.followed_by(&[Message::new("user", [before, after].concat())]);
+        };
+
+        let message = &self.messages[index];
+        let part = |text: &str| (!text.is_empty()).then(|| serde_json::json!({ "type": "text", "text": text }));
+        let content: Json = match message.get("content") {
+            Some(Json::Array(parts)) => part(before).into_iter().chain(parts.clone()).chain(part(after)).collect(),
+            _ => [before, &message.text(), after].concat().into(),
+        };
+        self.replacing(index, message.with("content", content))
+    }
+
+    fn question_index(&self) -> Option<usize> {
+        self.messages.iter().rposition(|message| ["user", PLAIN_TEXT].contains(&message.role()))
+    }
+
     /// A copy with another message at `index`.
     pub(crate) fn replacing(&self, index: usize, message: Message) -> Conversation {
         let mut messages = self.messages.to_vec();

@@ -90,11 +90,14 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
         (TextOp::Trim, ..) => text(a.map(str::trim)),
         (TextOp::Lower, ..) => owned(a.map(str::to_lowercase)),
         (TextOp::Upper, ..) => owned(a.map(str::to_uppercase)),
+        (TextOp::Concat, Chat(x), _) => Chat(x.around_question("", b.unwrap_or_default())),
+        (TextOp::Concat, _, Some(Chat(y))) => Chat(y.around_question(a.unwrap_or_default(), "")),
         (TextOp::Concat, ..) => owned(both.map(|(a, b)| [a, b].concat())),
         (TextOp::Text, Num(x), _) => {
             let decimals = y.and_then(Scalar::number).map(|n| n as usize);
             owned(in_prompt(*x, elem, decimals))
         }
+        (TextOp::Text, Chat(x), _) => text(Some(&x.question())),
         (TextOp::Text, Bool(x), _) => owned(Some(x.to_string())),
         (TextOp::Text, Scalar::Json(x), _) => owned(as_text::text(x)),
         (TextOp::Join, Scalar::Json(list), _) => owned(b.and_then(|b| as_text::join(list, b))),
