@@ -5,17 +5,17 @@ use std::rc::Rc;
 use crate::diag::{Code, Diagnostic, Level};
 use crate::facts::Facts;
 use crate::graph::{Graph, Param};
+use crate::overrides::Override;
 use crate::sema::Sema;
 use crate::source::{FileId, Sources};
 use crate::syntax::ast;
 
 pub use crate::expression::{Expression, Input, compile_expression};
-pub use crate::sema::options::COMMAND_LINE;
-pub use crate::sema::override_problem::{OverrideProblem, OverrideProblemKind};
 pub use crate::sema::replacement::{Replaceable, replaceable};
 pub use crate::sema::task::score_list::ScoreEntry;
 
 /// The input of a compilation.
+#[derive(Clone, Copy)]
 pub struct Request<'a> {
     /// The file's name as diagnostics show it.
     pub name: &'a str,
@@ -41,8 +41,8 @@ pub struct Compiled {
     pub graph: Option<Graph>,
     /// Errors, warnings and hints, in the order of the text.
     pub diagnostics: Vec<Diagnostic>,
-    /// The diagnostics that are about an override, each with the name of that override.
-    pub override_problems: Vec<OverrideProblem>,
+    /// The overrides, whose spans are among the sources.
+    pub overrides: Vec<Override>,
     /// Name resolutions and types, for editors.
     pub facts: Facts,
     /// Paths of the imported files, those that do not exist included.
@@ -55,23 +55,62 @@ pub struct Compiled {
 
 /// Checks a program and lowers it. The result is deterministic, and no text makes it panic.
 pub fn compile(request: &Request) -> Compiled {
+    let given = Vec::from_iter(request.overrides.iter().map(|(name, _)| name.as_str()));
+    lint(lower(request), request, &given)
+}
+
+/// The first half of [`compile`]: a graph that tells the program's params and inputs, but is not ready to run.
+pub fn lower(request: &Request) -> Compiled {
+    lower_without(request, None)
+}
+
+/// The second half of [`compile`]. `given` names the overrides that the user has written, which must have an effect.
+pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compiled {
+    let mut diagnostics = std::mem::take(&mut compiled.diagnostics);
+    diagnostics.extend(crate::lint::ineffective_overrides(&compiled, request, given));
+
+    let Compiled { graph, sources, file, libraries, task, .. } = &mut compiled;
+    if let Some(graph) = graph {
+        diagnostics.extend(crate::lint::check(graph, sources));
+        diagnostics.extend(crate::lint::bare_constants(file, sources));
+        crate::sema::unscored::add_masks(graph);
+        crate::sema::loss_terms::add_terms(graph, sources);
+    }
+
+    // Drop the lints that an `allow` comment silences.
+    for file in libraries.iter().filter(|library| Some(library.id) == *task).chain([&*file]) {
+        diagnostics = crate::lint::allow(file, sources, diagnostics);
+    }
+    // An `allow` in a task is never reported as useless, since another algorithm may need it.
+    diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != *task);
+
+    if diagnostics.iter().any(|d| d.level == Level::Error) {
+        *graph = None;
+    }
+    diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
+    Compiled { diagnostics, ..compiled }
+}
+
+/// [`lower`] without the override `omitted`. Its text stays among the sources, so that all spans stay the same.
+pub(crate) fn lower_without(request: &Request, omitted: Option<&str>) -> Compiled {
     let mut sema = Sema::new(stem(request.name), request.load);
     sema.add_module(request.name, request.text);
     sema.add_prelude();
+    sema.add_overrides(request.overrides);
+    sema.overrides.retain(|given| Some(&*given.name) != omitted);
     sema.graph.doc = sema.modules[0].file.doc.clone();
-    sema.program(request.overrides);
+    sema.program();
 
     let file = (*sema.modules[0].file).clone();
     let params = sema.graph.params.clone();
-    let has_step = file.items.iter().any(|i| matches!(i.kind, ast::ItemKind::Step(_)));
+    let has_step = sema.written_step().is_some();
     let failed = sema.failed();
     let replaceable = sema.replaceable_sources();
     let task = sema.task_file();
-    let user_files = sema.written_files();
     let facts = sema.take_facts();
     let imports = std::mem::take(&mut sema.imported);
+    let overrides = std::mem::take(&mut sema.overrides);
     let mut diagnostics = std::mem::take(&mut sema.diagnostics);
-    let mut override_problems = std::mem::take(&mut sema.override_problems);
     let modules = std::mem::take(&mut sema.modules).into_iter().skip(1);
     let libraries = modules.map(|m| Rc::unwrap_or_clone(m.file)).collect();
 
@@ -82,38 +121,10 @@ pub fn compile(request: &Request) -> Compiled {
     let (graph, sources) = if failed || !has_step {
         (None, sema.sources)
     } else {
-        let (mut graph, sources) = sema.finish();
-        diagnostics.extend(crate::lint::check(&graph, &sources));
-        diagnostics.extend(crate::lint::bare_constants(&file, &sources));
-        crate::sema::unscored::add_masks(&mut graph);
-        crate::sema::loss_terms::add_terms(&mut graph, &sources);
+        let (graph, sources) = sema.finish();
         (Some(graph), sources)
     };
-
-    // Drop the lints that an `allow` comment silences.
-    for file in &user_files {
-        diagnostics = crate::lint::allow(file, &sources, diagnostics);
-    }
-    // An `allow` in a task is never reported as useless, since another algorithm may need it.
-    diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != task);
-    override_problems.retain(|problem| diagnostics.contains(&problem.diagnostic));
-
-    let failed = diagnostics.iter().any(|d| d.level == Level::Error);
-    let graph = if failed { None } else { graph };
-    diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
-    Compiled {
-        sources,
-        file,
-        libraries,
-        params,
-        graph,
-        diagnostics,
-        override_problems,
-        facts,
-        imports,
-        replaceable,
-        task,
-    }
+    Compiled { sources, file, libraries, params, graph, diagnostics, overrides, facts, imports, replaceable, task }
 }
 
 /// `grpo` of `algorithms/grpo.rlhf`.

@@ -13,10 +13,12 @@ pub mod fix;
 pub mod fmt;
 pub mod ide;
 pub mod lint;
+pub mod overrides;
 mod pattern;
 pub mod plan;
 pub mod reference;
 mod sema;
+pub mod settings;
 pub mod syntax;
 
 pub use compile::{Compiled, Expression, Input, Request, compile, compile_expression};

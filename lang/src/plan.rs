@@ -27,7 +27,7 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     // The plan's text takes the place of the program, as module 0.
     sema.add_module(request.name, request.text);
     sema.add_prelude();
-    sema.overrides = request.overrides.to_vec();
+    sema.add_overrides(request.overrides);
     sema.imports(0);
     sema.params();
 

@@ -53,7 +53,6 @@ use view::{RewardCall, View};
 
 pub use allow::silence;
 pub use rlhf_data::Extent;
-pub use settings_advice::advise_settings;
 
 type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
 

@@ -67,6 +67,7 @@ impl Error {
 
     /// Attaches the texts that the diagnostics point into.
     pub fn with_sources(mut self, sources: &Sources) -> Error {
+        self.diagnostics.iter_mut().for_each(|diagnostic| crate::caller_terms::redirect(diagnostic, sources));
         self.sources = sources.clone();
         self
     }

@@ -15,6 +15,7 @@
 mod caller_terms;
 mod check;
 mod error;
+mod example_defaults;
 mod examples;
 mod guessed_secrets;
 #[doc(hidden)]
@@ -24,13 +25,14 @@ pub mod launch;
 mod model_settings;
 #[doc(hidden)]
 pub mod params;
+mod paths;
 #[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
 pub mod program;
 #[doc(hidden)]
 pub mod push;
-mod replaced;
+mod python_objects;
 #[doc(hidden)]
 pub mod run;
 #[doc(hidden)]
@@ -43,7 +45,6 @@ pub mod shell;
 mod shipped_data;
 #[doc(hidden)]
 pub mod sweep;
-mod task_files;
 
 pub use check::{CheckOptions, CheckReport, Checker, check};
 pub use error::{Error, ErrorKind, Result};

@@ -1,19 +1,17 @@
 //! [`Params`]: values of a program's params, from TOML files and from the command line.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use indexmap::IndexMap;
 use rlhf_base::{disk, files};
-use rlhf_lang::compile::{Compiled, OverrideProblemKind, ScoreEntry};
 use rlhf_lang::diag::Label;
-use rlhf_lang::graph::{Param, listed_paths};
 use rlhf_lang::source::{FileId, Source, Span};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::{Error, Program, Result, program, replaced};
+use crate::{Error, Program, Result, program};
 
 /// Maximum size of a params file, in bytes.
 const MAX_BYTES: usize = 1 << 20;
@@ -40,9 +38,11 @@ pub(crate) struct Value {
 /// Position of a value in a params file.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin {
-    file: Arc<Source>,
-    key: Range<usize>,
-    value: Range<usize>,
+    pub file: Arc<Source>,
+    /// The absolute path of the file's folder.
+    pub folder: PathBuf,
+    pub key: Range<usize>,
+    pub value: Range<usize>,
 }
 
 impl Params {
@@ -87,11 +87,8 @@ impl Params {
 
     /// Sets the params of a program; refuses one with several values.
     pub fn apply(&self, mut program: Program) -> Result<Program> {
-        // Resolving a path beside a params file needs the param's type, so only values from files cost a compilation.
-        let is_from_file = self.values.values().flatten().any(|v| v.origin.is_some());
-        let declared = is_from_file.then(|| program.compile());
         for (name, value) in self.single_values()? {
-            value.assign(name, &mut program, declared.as_ref());
+            value.assign(name, &mut program);
         }
         Ok(program)
     }
@@ -137,6 +134,7 @@ impl Params {
             return Err(error_at(file, key.span(), message, FORMAT));
         }
 
+        let folder = std::path::absolute(disk::parent(Path::new(&file.name))).unwrap_or_default();
         for (key, given) in entries {
             let name: &str = key.get_ref();
             let items: Vec<&Spanned<DeValue>> = match given.get_ref() {
@@ -156,7 +154,8 @@ impl Params {
                     let help = "a param is a number, a boolean or a string, at the top level of the file; quote a name with dots";
                     error_at(file, key.span(), message, help)
                 })?;
-                let origin = Some(Origin { file: file.clone(), key: key.span(), value: item.span() });
+                let origin =
+                    Some(Origin { file: file.clone(), folder: folder.clone(), key: key.span(), value: item.span() });
                 Ok(Value { text, origin })
             };
             let values = items.into_iter().map(value).collect::<Result<_>>()?;
@@ -167,95 +166,10 @@ impl Params {
 }
 
 impl Value {
-    /// Gives the param `name` of a program this value. If the value comes from a params file, paths in it are resolved
-    /// against that file's folder. This needs `declared`, the compiled program, which tells which params hold paths.
-    pub fn assign(&self, name: &str, program: &mut Program, declared: Option<&Compiled>) {
-        let path = self
-            .origin
-            .as_ref()
-            .zip(declared)
-            .and_then(|(origin, declared)| origin.resolve_paths(name, &self.text, &program.folder, declared));
-        program.set_param(name, path.unwrap_or_else(|| self.text.clone()));
-        if let Some(origin) = &self.origin {
-            program.origins.push((name.into(), origin.clone()));
-        }
-    }
-}
-
-impl Origin {
-    /// Resolves the paths in the value of the param `name` against the params file's folder. `None` leaves the value as it is.
-    fn resolve_paths(&self, name: &str, value: &str, program_folder: &Path, declared: &Compiled) -> Option<String> {
-        let resolve = |path: &str| self.path(path, program_folder);
-        let resolve_function = |text: &str| {
-            let (file, function) = text.rsplit_once(':')?;
-            Some(format!("{}:{function}", resolve(file)?))
-        };
-        let is_path = |param: &Param| param.name == name && ["path", "checkpoint"].contains(&&*param.ty);
-
-        let has_task = declared.task.is_some();
-        // `name=value` either replaces the source of a `data`, `reward` or `env` item of that name, or sets a param.
-        let replaced_item = declared.replaceable.iter().find(|item| item.name.text == name);
-        match replaced_item.map(|item| item.keyword) {
-            Some("data") => {
-                let paths = listed_paths(value).into_iter().map(|path| self.data_path(path).unwrap_or(path.into()));
-                Some(Vec::from_iter(paths).join(","))
-            }
-            Some(_) if has_task && name == "score" => Some(replaced::map_scores(value, |entry| match entry {
-                ScoreEntry::Python(function) => resolve_function(function),
-                ScoreEntry::Model(path) => resolve(path),
-                _ => None,
-            })),
-            // A reward or an environment is given as `FILE:NAME`.
-            Some(_) => resolve_function(value),
-            None if has_task && name == "task" && value.ends_with(".rlhf") => resolve(value),
-            None if declared.params.iter().any(is_path) => resolve(value),
-            None => None,
-        }
-    }
-
-    /// Returns the absolute form of a data file, a glob or a `DIRECTORY:SPLIT` that exists beside the params file.
-    fn data_path(&self, text: &str) -> Option<String> {
-        let folder = std::path::absolute(disk::parent(Path::new(&self.file.name))).ok()?;
-        let beside = folder.join(text).display().to_string();
-        let exists =
-            folder.join(text.split(':').next()?).exists() || !rlhf_data::glob_files(&folder, &beside).is_empty();
-        (exists && !text.is_empty()).then_some(beside)
-    }
-
-    /// Makes the path `text` absolute, if it exists relative to the params file. Returns `None` if it does not, or if a
-    /// program in `folder` finds the same file by the unchanged path.
-    fn path(&self, text: &str, folder: &Path) -> Option<String> {
-        if text.is_empty() {
-            return None;
-        }
-
-        let beside = disk::parent(Path::new(&self.file.name)).join(text);
-        let target = beside.canonicalize().ok()?;
-        let found_by_program = files::find(folder, text).and_then(|path| path.canonicalize().ok());
-        let absolute = std::path::absolute(beside).ok()?;
-        (found_by_program != Some(target)).then(|| absolute.display().to_string())
-    }
-
-    /// Makes the compiler's diagnostics about the param `name` point at its line in the params file.
-    ///
-    /// The file is added to the sources only if there is such a diagnostic, since a run would store it as if it were a
-    /// library.
-    pub fn locate(&self, name: &str, compiled: &mut Compiled) {
-        let Compiled { override_problems, diagnostics, sources, .. } = compiled;
-        for problem in override_problems.iter().filter(|problem| problem.name == name) {
-            let range = match problem.kind {
-                OverrideProblemKind::UnknownName => &self.key,
-                OverrideProblemKind::BadValue => &self.value,
-                OverrideProblemKind::NoEffect => continue,
-            };
-            let Some(diagnostic) = diagnostics.iter_mut().find(|reported| **reported == problem.diagnostic) else {
-                continue;
-            };
-
-            let known_file = sources.iter().find(|(_, source)| source.name == self.file.name).map(|(id, _)| id);
-            let file = known_file.unwrap_or_else(|| sources.add(Source::clone(&self.file)));
-            diagnostic.labels.insert(0, Label { span: Span::new(file, range.start, range.end), text: String::new() });
-        }
+    /// Gives the param `name` of a program this value.
+    pub fn assign(&self, name: &str, program: &mut Program) {
+        program.set_param(name, self.text.clone());
+        program.origins.extend(self.origin.clone().map(|origin| (name.into(), origin)));
     }
 }
 

@@ -11,8 +11,9 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::job::PROGRAM;
 
 use crate::params::{Origin, Params};
+use crate::paths::PathResolver;
 use crate::{Error, Result};
-use crate::{model_settings, replaced, shipped_data, task_files};
+use crate::{caller_terms, example_defaults, model_settings, python_objects, shipped_data};
 
 /// Names of params with the values that override their defaults, written as on a command line.
 pub type Overrides = Vec<(String, String)>;
@@ -37,7 +38,7 @@ pub struct Program {
     pub(crate) origins: Vec<(String, Origin)>,
     /// Texts of imported files, by the paths in the program. Other imports are read from `folder`.
     pub(crate) libraries: Vec<(String, String)>,
-    /// The parent of the folder [`replaced::FROM_PYTHON`], in which the Python package has stored the objects (tables,
+    /// The parent of the folder [`python_objects::FROM_PYTHON`], in which the Python package has stored the objects (tables,
     /// functions) that were passed as params.
     pub(crate) objects: Option<PathBuf>,
     /// Whether it was read from a run directory, whose params do not depend on the working directory.
@@ -114,7 +115,7 @@ impl Program {
     /// Overrides a param, in place of any earlier override of it.
     ///
     /// The value may hold the paths of stored Python objects. These are shortened to begin at
-    /// [`replaced::FROM_PYTHON`], so that the value is the same wherever that folder is. The removed prefix is kept in
+    /// [`python_objects::FROM_PYTHON`], so that the value is the same wherever that folder is. The removed prefix is kept in
     /// `self.objects`.
     pub(crate) fn set_param(&mut self, name: &str, value: String) {
         self.params.retain(|(other, _)| other != name);
@@ -122,15 +123,15 @@ impl Program {
 
         // A stored function is written `PATH:stored`. All those of a list are in one folder, so the first is enough.
         let first_object = value.split_inclusive(":stored,").next().unwrap_or_default();
-        let parent = replaced::split_stored(first_object).map(|(parent, _)| parent);
+        let parent = python_objects::split_stored(first_object).map(|(parent, _)| parent);
         // Other entries of the list may precede that object's absolute path.
         let parent =
             parent.map(|parent| parent.rsplit_once(",/").map_or(parent.into(), |(_, last)| format!("/{last}")));
         // A program has one such prefix. The path of an object in another place stays complete.
         let parent = parent.filter(|parent| self.objects.as_ref().is_none_or(|known| known == Path::new(parent)));
 
-        let folder = format!("{}{}", parent.as_deref().unwrap_or_default(), replaced::FROM_PYTHON);
-        self.params.push((name.into(), value.replace(&folder, replaced::FROM_PYTHON)));
+        let folder = format!("{}{}", parent.as_deref().unwrap_or_default(), python_objects::FROM_PYTHON);
+        self.params.push((name.into(), value.replace(&folder, python_objects::FROM_PYTHON)));
         self.objects = parent.map(PathBuf::from).or(self.objects.take());
     }
 
@@ -141,56 +142,93 @@ impl Program {
         })?;
         // A program that Python has given as text has no folder of its own, so its paths are relative to the working
         // directory.
-        if replaced::split_stored(&name).is_some() {
+        if python_objects::split_stored(&name).is_some() {
             return Ok(Program::from_text(PROGRAM, text, "."));
         }
         Ok(Program { file: Some(path.into()), ..Program::from_text(&name, text, disk::parent(path)) })
     }
 
     /// Compiles the program, reading its imports from its folder, and registers its secrets for masking.
-    ///
-    /// Some overrides can only be completed once the program's declarations are known, so this compiles up to three
-    /// times: with the params as given, with the path of the task resolved, and with the paths of replaced sources and
-    /// the settings that follow from the models.
     #[doc(hidden)]
     pub fn compile(&self) -> Compiled {
+        let mut compiled = self.compile_as_written();
+        caller_terms::redirect_to_arguments(self, &mut compiled);
+        compiled
+    }
+
+    /// [`Program::compile`] with each diagnostic where the compiler has put it.
+    pub(crate) fn compile_as_written(&self) -> Compiled {
         let load = |path: &str| self.imported_text(path);
-        let compile = |overrides: &Overrides| {
-            compile::compile(&Request { name: &self.name, text: &self.text, overrides, load: &load })
-        };
+        let request = Request { name: &self.name, text: &self.text, overrides: &[], load: &load };
+        let mut paths = PathResolver::new(self);
+        let (overrides, lowered) = self.lower(request, &mut paths);
 
-        let mut compiled = compile(&self.params);
-        let mut overrides = self.params.clone();
-        let has_task_changed = replaced::resolve_task(self, &compiled, &mut overrides);
-        if has_task_changed {
-            compiled = compile(&overrides);
-        }
-        if !self.is_stored
-            && let Some(graph) = &compiled.graph
-        {
-            let mut resolved = replaced::resolved_overrides(self, &compiled, graph, overrides.clone());
-            resolved.extend(model_settings::overrides(graph, &self.folder));
-            if resolved != overrides {
-                compiled = compile(&resolved);
-            }
-        }
-
-        if compiled.task.is_some()
-            && let Some(graph) = &compiled.graph
-        {
-            compiled.diagnostics.extend(replaced::example_reward(graph));
-        }
-        task_files::locate(&mut compiled, &self.folder);
-        if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
-            replaced::locate(graph, objects);
-        }
-
+        // A stored run does not tell the user's overrides from those that were added here.
+        let given =
+            if self.is_stored { vec![] } else { Vec::from_iter(self.params.iter().map(|(name, _)| name.as_str())) };
+        let mut compiled = compile::lint(lowered, &Request { overrides: &overrides, ..request }, &given);
         compiled.diagnostics.retain(|d| !rlhf_lang::lint::is_editor_only(d));
-        for (name, origin) in &self.origins {
-            origin.locate(name, &mut compiled);
+        if let (Some(graph), Some(_)) = (&compiled.graph, compiled.task) {
+            let changed_base = example_defaults::changed_base(&compiled, &self.folder, || compile::lower(&request));
+            compiled.diagnostics.extend(example_defaults::example_reward(graph).into_iter().chain(changed_base));
+        }
+
+        paths.finish(&mut compiled);
+        if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
+            python_objects::locate(graph, objects);
         }
         self.learn_secrets(&compiled);
         compiled
+    }
+
+    /// Lowers the program, and returns its overrides as a run records them: with resolved paths, and with the settings
+    /// that follow from the data and the models. Each of these needs a graph, which is lowered again only if they change it.
+    fn lower(&self, request: Request, paths: &mut PathResolver) -> (Overrides, Compiled) {
+        let lower = |overrides: &Overrides| compile::lower(&Request { overrides, ..request });
+        let mut overrides = self.params.clone();
+        if self.is_stored {
+            return (overrides, lower(&self.params));
+        }
+
+        paths.resolve_task(&mut overrides);
+        let mut lowered = lower(&overrides);
+        let written = overrides.clone();
+        paths.resolve_params(&mut lowered, &mut overrides);
+        if overrides != written {
+            lowered = lower(&overrides);
+        }
+
+        let Some(graph) = &lowered.graph else { return (overrides, lowered) };
+        let mut derived = example_defaults::disabled_rows(graph, &self.folder);
+        derived.extend(model_settings::overrides(graph, &self.folder));
+        if !derived.is_empty() {
+            overrides.extend(derived);
+            lowered = lower(&overrides);
+        }
+        (overrides, lowered)
+    }
+
+    /// The params, with the paths of those from files as a command would have to write them.
+    #[doc(hidden)]
+    pub fn command_params(&self) -> Overrides {
+        let load = |path: &str| self.imported_text(path);
+        let request = Request { name: &self.name, text: &self.text, overrides: &[], load: &load };
+        let (mut resolved, _) = self.lower(request, &mut PathResolver::new(self));
+        resolved.retain(|(name, _)| self.origins.iter().any(|(from_file, _)| from_file == name));
+        self.params
+            .iter()
+            .map(|param| resolved.iter().find(|(name, _)| *name == param.0).unwrap_or(param).clone())
+            .collect()
+    }
+
+    /// The folder in which the value of an override was written.
+    pub(crate) fn origin_folder(&self, name: &str) -> PathBuf {
+        self.origins.iter().find(|(other, _)| other == name).map_or(".".into(), |(_, origin)| origin.folder.clone())
+    }
+
+    /// Whether this is a shipped algorithm, unedited.
+    pub(crate) fn is_shipped(&self) -> bool {
+        shipped(&self.stem) == Some(&self.text)
     }
 
     /// Makes this process mask and seal the secrets of the program and of its params.
@@ -214,7 +252,7 @@ impl Program {
             return stored;
         }
 
-        let is_object = replaced::split_stored(path).is_some();
+        let is_object = python_objects::split_stored(path).is_some();
         let folder = match &self.objects {
             Some(objects) if is_object => objects,
             _ => &self.folder,

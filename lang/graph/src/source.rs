@@ -36,6 +36,11 @@ impl Span {
         Span { file: self.file, lo: self.lo.min(other.lo), hi: self.hi.max(other.hi) }
     }
 
+    /// Whether `other` lies within this span.
+    pub fn contains(self, other: Span) -> bool {
+        self.file == other.file && self.lo <= other.lo && other.hi <= self.hi
+    }
+
     /// The range as `usize`, for slicing the text.
     pub fn range(self) -> std::ops::Range<usize> {
         self.lo as usize..self.hi as usize
@@ -146,6 +151,8 @@ impl Source {
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     files: Vec<Source>,
+    /// Pairs of a region and the span at which messages about that region are shown.
+    redirects: Vec<(Span, Span)>,
 }
 
 impl Sources {
@@ -158,6 +165,16 @@ impl Sources {
     /// The text of an id. Ids come only from [`Sources::add`] of the same value.
     pub fn get(&self, id: FileId) -> &Source {
         &self.files[id.0 as usize]
+    }
+
+    /// Has messages about `region` shown at `target`, such as the argument that has replaced the region's value.
+    pub fn redirect(&mut self, region: Span, target: Span) {
+        self.redirects.push((region, target));
+    }
+
+    /// The span at which a message about `span` is shown. Redirects apply in the order of their addition.
+    pub fn redirected(&self, span: Span) -> Span {
+        self.redirects.iter().fold(span, |span, (region, target)| if region.contains(span) { *target } else { span })
     }
 
     /// All texts in the order of their ids.

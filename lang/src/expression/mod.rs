@@ -178,7 +178,7 @@ impl Context<'_> {
         let mut env = Env::of(module);
         declare_inputs(sema, &mut env, self.inputs, sequence_axes, text_span)?;
         let value = sema.val(&parsed, &mut env).and_then(|val| match val {
-            Val::Prompt(messages) => Some(messages),
+            Val::Prompt(prompt) => Some(prompt.content),
             val => sema.as_expr(val, &parsed),
         });
         if value.is_none() {

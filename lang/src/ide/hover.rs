@@ -6,6 +6,7 @@
 use crate::facts::NameKind;
 use crate::graph::{AxisId, AxisSize, ModelKind, RolloutId};
 use crate::reference::{self, Chapter, Entry};
+use crate::settings::Setting;
 use crate::source::Span;
 use crate::syntax::ast::ItemKind;
 
@@ -41,7 +42,10 @@ impl Document {
 
         let mention = self.names.at(offset);
         let of_name = mention.and_then(|m| {
-            let (code, doc) = self.describe(m)?;
+            let (code, doc) = match (self.describe(m), self.task_name(m)) {
+                (Some((code, doc)), Some(entry)) if !doc.contains(entry.doc) => (code, join(&[entry.doc, &doc])),
+                (description, entry) => description.or(entry.map(described))?,
+            };
             Some(Hover { span: m.span, code, doc })
         });
         of_name.or_else(|| self.expression(offset))
@@ -51,6 +55,21 @@ impl Document {
         let comments = &self.compiled.file.comments;
         let after = comments.partition_point(|c| c.span.lo < offset);
         comments[..after].last().is_some_and(|c| offset <= c.span.hi)
+    }
+
+    /// The entry of a name to which tasks or settings give a meaning, unless it is a local or a model here.
+    fn task_name(&self, mention: &Mention) -> Option<&'static Entry> {
+        let has_meaning = match mention.target {
+            Target::Def(id) => match self.names.def(id).kind {
+                DefKind::Import => true,
+                DefKind::Function | DefKind::Data | DefKind::Reward => self.compiled.task.is_some(),
+                _ => false,
+            },
+            Target::Open => self.compiled.task.is_some(),
+            Target::Word(chapter) => chapter == Chapter::Type,
+            Target::Label(_) => false,
+        };
+        reference::within(self.text(mention.span), Chapter::Task).filter(|_| has_meaning)
     }
 
     /// The code and the documentation of a mention's hover.
@@ -207,7 +226,8 @@ impl Document {
 
     fn doc(&self, def: &Def) -> String {
         let item = self.compiled.file.items.get(def.item);
-        let doc = item.and_then(|i| i.doc.clone()).unwrap_or_default();
+        let setting = Setting::named(&def.name).filter(|_| def.kind == DefKind::Param && self.compiled.task.is_some());
+        let doc = item.and_then(|i| i.doc.clone()).or(setting.map(|setting| setting.doc.clone())).unwrap_or_default();
         let params = self.compiled.params.iter();
         let mut given = params.filter(|p| p.overridden && p.span == def.span);
         match given.next() {

@@ -35,7 +35,8 @@ pub use library::one_line;
 pub use names::DefKind;
 pub use symbols::{Symbol, SymbolKind};
 
-use names::{Def, Mention, Names, Target};
+pub(crate) use names::Names;
+use names::{Def, Mention, Target};
 
 /// A compiled text, indexed for queries.
 pub struct Document {

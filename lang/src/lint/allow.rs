@@ -3,6 +3,7 @@
 use super::RULES;
 use crate::ast::{CommentKind, File};
 use crate::diag::{Code, Diagnostic, Level};
+use crate::overrides::COMMAND_LINE;
 use crate::source::{FileId, Source, Sources, Span};
 
 /// One `// allow(CODE): reason` comment.
@@ -40,7 +41,9 @@ pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>
 
     let mut kept = vec![];
     for diagnostic in diagnostics {
-        let span = diagnostic.span().filter(|span| span.file == file.id);
+        // A diagnostic about an override is allowed at the declaration that it labels.
+        let mut spans = diagnostic.labels.iter().map(|label| label.span);
+        let span = spans.find(|span| sources.get(span.file).name != COMMAND_LINE).filter(|span| span.file == file.id);
         let line = span.map(|span| source.line_column(span.lo).0);
         match allows.iter_mut().find(|comment| comment.covers(&diagnostic.code) && Some(comment.line) == line) {
             Some(comment) if !diagnostic.is_language_error() => comment.used = true,

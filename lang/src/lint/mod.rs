@@ -9,6 +9,7 @@ mod e024_not_linear_over_rows;
 mod e027_prompt_not_known_early;
 mod e028_one_choice_per_round;
 mod gradients;
+mod l002_unused_param;
 mod l006_constant_metric;
 mod l009_undocumented_param;
 mod l010_bare_constant;
@@ -73,6 +74,7 @@ mod trial;
 
 pub(crate) use allow::allow;
 pub use allow::allowed;
+pub(crate) use l002_unused_param::check as ineffective_overrides;
 pub(crate) use l010_bare_constant::check as bare_constants;
 
 use crate::diag::{Code, Diagnostic};
@@ -174,6 +176,7 @@ rules! {
     MisplacedArgument l016_misplaced_argument: Compiler,
     FailedExample l017_failed_example: Outside,
     GuessedSecret l018_guessed_secret: Outside,
+    AmbiguousInput l019_ambiguous_input: Outside,
     UnanchoredPolicy m101_unanchored_policy: Graph(check),
     VersionMixup m102_version_mixup: Graph(check),
     TemperatureMismatch m103_temperature_mismatch: Graph(check),

@@ -22,6 +22,7 @@ const CHAPTERS: &[(Chapter, &str)] = &[
     (Chapter::Source, DataFormat::REFERENCE),
     (Chapter::Source, include_str!("sources.md")),
     (Chapter::Type, include_str!("types.md")),
+    (Chapter::Task, include_str!("tasks.md")),
 ];
 
 /// The category of a built-in name.
@@ -41,6 +42,8 @@ pub enum Chapter {
     Source,
     /// `float`, `axis`, …
     Type,
+    /// `prompt`, `sampling`, `with_kl`, …: a name that tasks and settings give a meaning.
+    Task,
 }
 
 /// One name of the language.

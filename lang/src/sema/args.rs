@@ -355,10 +355,14 @@ impl Sema<'_> {
 
     /// A constant text or a list of them.
     pub(crate) fn texts_of(&mut self, expr: &Expr, env: &mut Env, option: &str) -> Option<Vec<String>> {
-        match &expr.kind {
-            ExprKind::List(entries) => entries.iter().map(|x| self.text_of(x, env, option)).collect(),
-            _ => self.text_of(expr, env, option).map(|t| vec![t]),
+        if let ExprKind::List(entries) = &expr.kind {
+            return entries.iter().map(|x| self.text_of(x, env, option)).collect();
         }
+
+        let text = self.text_of(expr, env, option)?;
+        let value = Const::Text(text.clone());
+        let is_list = self.graph.params.iter().any(|param| param.ty == "text[]" && param.value == value);
+        if is_list { serde_json::from_str(&text).ok() } else { Some(vec![text]) }
     }
 
     /// A record of constants, lists and records.

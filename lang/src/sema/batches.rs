@@ -188,12 +188,13 @@ impl Sema<'_> {
         let data = &self.graph.data[batch.data.0 as usize];
         if let Some(index) = data.columns.iter().position(|c| c.name == name.text) {
             let declared = data.columns[index].span;
+            let is_of_task = Some(data.span.file) == self.task_file();
             let val = match data.pool {
                 Some(_) => self.pool_column(batch, index, name, env)?,
                 None => Val::Expr(self.column_of(batch, &name.text, &[])?),
             };
             self.record_val(name.span, Some(declared), &val);
-            return Some(val);
+            return Some(if is_of_task { self.as_task_value(&name.text, val) } else { val });
         }
 
         let names: Vec<&str> = data.columns.iter().map(|c| c.name.as_str()).collect();

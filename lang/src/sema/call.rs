@@ -47,10 +47,14 @@ impl Sema<'_> {
         }
 
         match (item, builtin) {
-            (Some(Def::Fn { module, item }), _) => self.inline(module, item, span, callee, args, env),
+            (Some(Def::Fn { module, item }), _) => {
+                let val = self.inline(module, item, span, callee, args, env)?;
+                Some(if self.is_task_module(module) && args.is_empty() { self.as_task_value(name, val) } else { val })
+            }
             (Some(Def::Reward(reward)), _) => self.reward_call(reward, span, callee, args, env).map(Val::Expr),
             (Some(Def::Score), _) => self.task_score(span, callee, args, env, None),
             (Some(Def::WithKl), _) => self.with_kl(span, callee, args, env),
+            (Some(Def::HasAdapter), _) => self.has_adapter(span, callee, args),
             (Some(Def::Poison), _) => None,
             (Some(_), _) => {
                 self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")))
@@ -265,7 +269,7 @@ impl Sema<'_> {
             let ty = self.quote(param.ty.span);
             let message = format!("a function argument cannot be {ty}");
             return self.fail(Diagnostic::error(Code::WrongType, param.ty.span, message).help(
-                "arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `image`, `axis`, `axes`, `model` or `rollout`",
+                "arguments are `float`, `int`, `bool`, `text`, `chat`, `prompt`, `json`, `image`, `axis`, `axes`, `model` or `rollout`",
             ));
         };
 
@@ -273,6 +277,12 @@ impl Sema<'_> {
             ("axis" | "axes", _) => return Some(()),
             ("model", Val::Model(_)) | ("rollout", Val::Rollout(_)) => return Some(()),
             ("model" | "rollout", _) => false,
+            // A prompt has the axes of its rows, and keeps its settings inside the function.
+            ("prompt", _) if self.as_prompt(val).is_some() => return Some(()),
+            ("prompt", _) => false,
+            ("text" | "chat", Val::Prompt(prompt)) if prompt.is_of_task() => {
+                return self.match_axes(&subject, param.ty.axes.as_deref(), prompt.content, at, axes);
+            }
             (_, Val::Expr(x)) => match (ty.as_str(), self.elem(*x)) {
                 ("float", Elem::Float | Elem::Int)
                 | ("int", Elem::Int)
@@ -285,7 +295,7 @@ impl Sema<'_> {
                 _ => {
                     return self.fail(
                         Diagnostic::error(Code::WrongType, param.ty.span, format!("no type `{ty}`"))
-                            .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `image`, `axis`, `axes`, `model` or `rollout`"),
+                            .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `prompt`, `json`, `image`, `axis`, `axes`, `model` or `rollout`"),
                     );
                 }
             },
@@ -427,6 +437,7 @@ impl Sema<'_> {
         let actual = self.ty(*x).axes.clone();
         let elem_fits = match (&ty.kind, self.elem(*x)) {
             (TypeKind::Name(n), Elem::Float | Elem::Int) if n == "float" => true,
+            (TypeKind::Name(n), Elem::Text | Elem::Chat) if n == "prompt" => return Some(()),
             (TypeKind::Name(n), elem) => n == elem.name(),
             _ => true,
         };

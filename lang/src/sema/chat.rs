@@ -6,7 +6,7 @@ use crate::graph::{Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
 use super::args::{label, optional, required};
-use super::{Env, Sema, Val, describe, nearest};
+use super::{Env, Prompt, PromptOrigin, Sema, Val, describe, nearest};
 
 /// Reserved labels: the parameters of `chat` and the variables that the run passes to a template. Neither they nor
 /// their misspellings are template options.
@@ -39,7 +39,20 @@ impl Sema<'_> {
             labelled.partition(|(name, expr)| *name == "images" && is_column(expr));
         let images = images.first().map(|(_, expr)| *expr);
 
-        let mut chat = match (self.val(message_arg, env)?, reply_arg, system_arg) {
+        let message = self.val(message_arg, env)?;
+        let sets_thinking = options.iter().any(|(name, _)| *name == "enable_thinking");
+        let (origin, is_chat, sets_thinking) = match message {
+            // A chat that wraps plain text stays plain.
+            Val::Prompt(inner) => (
+                PromptOrigin::Derived,
+                inner.is_chat || self.elem(inner.content) == Elem::Text,
+                sets_thinking || inner.sets_thinking,
+            ),
+            Val::Rollout(_) => (PromptOrigin::Continuation, true, false),
+            _ => (PromptOrigin::Own, true, false),
+        };
+
+        let mut chat = match (message, reply_arg, system_arg) {
             (Val::Rollout(rollout), Some(reply), None) => {
                 let history = self.history(rollout, message_arg.span);
                 let message = self.val(reply, env)?;
@@ -86,7 +99,7 @@ impl Sema<'_> {
             let option = self.emit(option, vec![], Type::scalar(Elem::Text), span);
             chat = self.chat_operation(TextOp::Options, vec![chat, option], span);
         }
-        Some(Val::Prompt(chat))
+        Some(Val::Prompt(Prompt { content: chat, is_chat, origin, sets_thinking }))
     }
 
     /// Lowers `tokens(chat(question))`, `tokens(question, model: judge)`.
@@ -108,7 +121,10 @@ impl Sema<'_> {
         };
 
         let prompt = match self.val(x_arg?, env)? {
-            Val::Prompt(x) => self.as_messages(x, span),
+            Val::Prompt(prompt) => match self.model_input(prompt, span)? {
+                (text, true) if self.elem(text) == Elem::Text => self.as_messages(text, span),
+                (input, _) => input,
+            },
             val => self.as_expr(val, x_arg?)?,
         };
         if !matches!(self.elem(prompt), Elem::Text | Elem::Chat) {

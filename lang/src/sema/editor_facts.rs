@@ -35,9 +35,6 @@ impl Sema<'_> {
             Def::FromTask => self.imported_definition(self.sources.get(span.file).slice(span)).unwrap_or(at),
             Def::Data(data) => self.graph.data[data.0 as usize].span,
             Def::Reward(reward) => self.graph.rewards[reward.0 as usize].span,
-            Def::WithKl => {
-                self.settings.module.and_then(|module| self.item_at("with_kl", module)).map_or(at, |(_, at)| at)
-            }
             _ => at,
         };
 
@@ -53,7 +50,8 @@ impl Sema<'_> {
                 Some(s) => NameKind::Value(Type::scalar(s.elem)),
                 None => NameKind::Unknown,
             },
-            Def::Fn { .. } | Def::FromTask | Def::Score | Def::WithKl => NameKind::Function,
+            Def::Fn { .. } | Def::FromTask | Def::Score => NameKind::Function,
+            Def::WithKl | Def::HasAdapter => return self.record(span, None, NameKind::Builtin),
             // A setting is recorded once it has a value.
             Def::Setting => return,
             Def::Poison => NameKind::Unknown,

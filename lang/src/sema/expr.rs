@@ -16,6 +16,7 @@ impl Sema<'_> {
     pub(crate) fn as_expr(&mut self, val: Val, expr: &Expr) -> Option<ExprRef> {
         let (kind, help) = match val {
             Val::Expr(x) => return Some(x),
+            Val::Prompt(prompt) if prompt.is_of_task() => return Some(prompt.content),
             Val::Poison => return None,
             Val::Axis(_) | Val::Axes(_) => {
                 ("an axis", "an axis can only be an argument of an operator, as in `mean(x, T)`")
@@ -128,17 +129,9 @@ impl Sema<'_> {
             }
             ExprKind::Binary { op, left, right, .. } => {
                 self.warn_impossible_case(*op, (left, right), env);
-                // Both operands are lowered before failing, so that both report their errors.
-                let a = self.expr(left, env);
-                let b = self.expr(right, env);
-                self.binary(*op, (a?, left.span), (b?, right.span), expr.span)?
+                return self.infix(*op, [left, right], expr.span, env);
             }
-            ExprKind::If { cond, then, otherwise } => {
-                let condition = self.expr(cond, env);
-                let if_true = self.expr(then, env);
-                let if_false = self.expr(otherwise, env);
-                self.select((condition?, cond.span), (if_true?, then.span), (if_false?, otherwise.span), expr.span)?
-            }
+            ExprKind::If { cond, then, otherwise } => return self.conditional(cond, [then, otherwise], expr.span, env),
             ExprKind::List(entries) if !entries.iter().all(|entry| looks_like_axes(entry, env)) => {
                 let diagnostic =
                     Diagnostic::error(Code::WrongType, expr.span, "one value is expected here, not a list");

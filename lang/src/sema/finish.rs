@@ -241,7 +241,7 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph, dead_maps: &BTreeMap<ValueId
 }
 
 /// Applies `on_expr` to every expression id of a node, and `on_value` to every value that it produces.
-pub(super) fn renumber(kind: &mut NodeKind, on_expr: &impl Fn(&mut ExprRef), on_value: &impl Fn(&mut ValueId)) {
+pub(crate) fn renumber(kind: &mut NodeKind, on_expr: &impl Fn(&mut ExprRef), on_value: &impl Fn(&mut ValueId)) {
     let on_forward = |forward: &mut Forward| forward.outputs.iter_mut().for_each(|(_, value)| on_value(value));
     match kind {
         NodeKind::Load { columns, filter, priority, .. } => {

@@ -6,12 +6,12 @@ use crate::ast::Name;
 use crate::graph::{Binding, BoundValue, Expr, ExprRef, Graph, Op, Scope, ValueId};
 use crate::source::{Sources, Span};
 
-use super::{Sema, Val};
+use super::{Prompt, Sema, Val};
 
 impl Sema<'_> {
     /// Adds a binding to the table, if it is a value of the step.
     pub(super) fn list_binding(&mut self, name: &Name, val: &Val) {
-        let (Val::Expr(expr) | Val::Prompt(expr)) = val else { return };
+        let (Val::Expr(expr) | Val::Prompt(Prompt { content: expr, .. })) = val else { return };
         if self.body.as_ref().is_none_or(|body| body.scope != Scope::Step) {
             return;
         }

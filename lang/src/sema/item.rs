@@ -9,8 +9,7 @@ use super::{Def, PROGRAM, Sema, UsedItem};
 
 impl Sema<'_> {
     /// Lowers the program. Module 0 must be parsed, and the prelude must be module 1.
-    pub(crate) fn program(&mut self, overrides: &[(String, String)]) {
-        self.overrides = overrides.to_vec();
+    pub(crate) fn program(&mut self) {
         self.imports(PROGRAM);
         self.link_lone_task();
         self.params();
@@ -58,8 +57,7 @@ impl Sema<'_> {
         self.note_rewards_in_data();
 
         self.report_unknown_params();
-        self.warn_ineffective_overrides();
-        self.warn_misspelt_task_names();
+        self.warn_unused_task_items();
         self.check_uncalled_functions(&file, first_step.is_some());
         // `held=none` removes an evaluation, which may be the only use of an item.
         let omits_a_dataset = self.graph.params.iter().any(|param| self.is_left_out(&param.name));

@@ -17,7 +17,7 @@ mod chat;
 mod editor_facts;
 mod emit;
 mod expr;
-mod finish;
+pub(crate) mod finish;
 mod fold;
 mod held_share;
 mod inspection;
@@ -31,12 +31,12 @@ mod module;
 mod names;
 mod operator;
 mod optim;
-pub(crate) mod options;
+mod options;
 mod outside_run;
-pub(crate) mod override_problem;
 mod param;
 mod place;
 mod pool;
+mod prompt;
 pub(crate) mod replacement;
 mod reward;
 mod roles;
@@ -45,6 +45,7 @@ mod rows;
 mod scope;
 mod select;
 mod services;
+mod setting_options;
 mod settings;
 mod size;
 mod source;
@@ -70,9 +71,11 @@ use crate::graph::{
     AxisId, Dag, DataId, Elem, ExprRef, Forward, Graph, ModelId, Node, RolloutId, RowOrder, Schedule, Scope, Type,
     ValueId,
 };
+use crate::overrides::Override;
 use crate::source::{FileId, Sources, Span};
 
 pub(crate) use module::{Def, Module};
+pub(crate) use prompt::{Prompt, PromptOrigin};
 pub(crate) use scope::{Env, LocalKind};
 
 /// Maximum number of tree nodes that one compilation may visit, inlined functions included. Ordinary programs are
@@ -110,8 +113,8 @@ pub(crate) enum Val {
     Model(ModelId),
     /// The result of `generate` or `answer`.
     Rollout(RolloutId),
-    /// `chat(…)`: a prompt that goes through the template.
-    Prompt(ExprRef),
+    /// The result of `chat(…)`, or a prompt of the task.
+    Prompt(Prompt),
     /// A binding whose value has an error.
     Poison,
 }
@@ -171,7 +174,6 @@ pub(crate) struct Sema<'a> {
     pub sources: Sources,
     /// Messages so far.
     pub diagnostics: Vec<Diagnostic>,
-    pub override_problems: Vec<override_problem::OverrideProblem>,
     /// Gives the text of an imported file.
     pub load: &'a dyn Fn(&str) -> Option<String>,
     /// The program, the prelude, then imports.
@@ -233,7 +235,7 @@ pub(crate) struct Sema<'a> {
     /// Paths of imported files, in the order met.
     pub imported: Vec<String>,
     /// `name=value` as given for this run.
-    pub overrides: Vec<(String, String)>,
+    pub overrides: Vec<Override>,
     /// Params that several texts share.
     pub settings: settings::Settings,
     /// The program's task, if it imports one.
@@ -247,7 +249,6 @@ impl<'a> Sema<'a> {
         Sema {
             sources: Sources::default(),
             diagnostics: vec![],
-            override_problems: vec![],
             load,
             modules: vec![],
             graph: empty_graph(name),
@@ -327,7 +328,8 @@ impl<'a> Sema<'a> {
         if diagnostic.has_code_in(&library_errors) {
             return Some(diagnostic);
         }
-        let library_span = diagnostic.span().filter(|s| s.file != user_file);
+        let is_override = |span: Span| self.overrides.iter().any(|given| given.span.contains(span));
+        let library_span = diagnostic.span().filter(|s| s.file != user_file && !is_override(*s));
         let Some(at) = library_span else {
             return Some(diagnostic);
         };

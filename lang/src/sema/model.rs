@@ -41,7 +41,7 @@ fn without_options(name: &Name, kind: ModelKind) -> Model {
 impl Sema<'_> {
     /// Lowers the kind of a model; its options are read by [`Sema::model`] once all models are declared.
     pub(crate) fn model_kind(&mut self, item: &ast::Model) -> Option<Model> {
-        let call = self.with_options(&item.name.text, &item.value);
+        let call = self.model_call(item);
         let (callee, args) = self.call_parts(&call)?;
         let (kind, init) = match callee.text.as_str() {
             "causal" => {
@@ -142,7 +142,7 @@ impl Sema<'_> {
             return;
         }
 
-        let call = self.with_options(&item.name.text, &item.value);
+        let call = self.model_call(item);
         self.model_options(id, &call);
     }
 

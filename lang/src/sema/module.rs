@@ -30,8 +30,10 @@ pub(crate) enum Def {
     FromTask,
     /// The task's `score`, as a callee.
     Score,
-    /// `with_kl` of `std.settings`.
+    /// The built-in `with_kl`.
     WithKl,
+    /// The built-in `has_adapter`.
+    HasAdapter,
     /// An item whose error is already reported.
     Poison,
 }
@@ -269,6 +271,9 @@ impl Sema<'_> {
             self.modules[module].names.get(&name.text)
         {
             return def.clone();
+        }
+        if let Some(builtin) = self.settings_builtin(&name.text).filter(|_| self.settings.module == Some(module)) {
+            return builtin;
         }
         if self.has_unparsed_items(module) {
             return Def::Poison;

@@ -8,12 +8,9 @@
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::DataFormat;
-use crate::source::{Source, Span};
+use crate::overrides::{COMMAND_LINE, Override};
 
 use super::{Def, Sema, nearest};
-
-/// The name of the sources that hold options from the command line.
-pub const COMMAND_LINE: &str = "command line";
 
 /// The options of data sources. Any other name after a dataset's is a column.
 const DATA_OPTIONS: [&str; 3] = ["split", "config", "trl"];
@@ -69,8 +66,7 @@ impl Sema<'_> {
     /// Returns `None` if the override is not a column of this dataset, as with `DATA.split=test`.
     fn map_column(&mut self, name: &str, data: &mut ast::Data) -> Option<()> {
         let (item, column) = name.split_once('.')?;
-        // Each override is a source text of its own, so this span covers all of `name=value`.
-        let span = Span { lo: 0, ..self.option_value(name)?.span };
+        let span = self.override_of(name)?.span;
 
         if data.columns.iter().all(|declared| declared.name.text != column) {
             let is_workbook = matches!(&data.source.kind, ExprKind::Call { callee, .. } if callee.text == "xlsx");
@@ -135,7 +131,7 @@ impl Sema<'_> {
     }
 
     /// Replaces each argument that names a shared record by the record's fields. Explicit arguments take precedence.
-    fn spread_records(&mut self, args: &mut Vec<Arg>) {
+    pub(super) fn spread_records(&mut self, args: &mut Vec<Arg>) {
         let mut shared = vec![];
         args.retain(|arg| {
             let Arg { label: None, value: Expr { kind: ExprKind::Name(name), span, .. } } = arg else { return true };
@@ -151,17 +147,17 @@ impl Sema<'_> {
     /// The names of the overrides that begin with `ITEM.`. They are sorted, so their order on the command line does not
     /// matter.
     pub(super) fn option_overrides(&self, item: &str) -> Vec<String> {
-        let names = self.overrides.iter().map(|(name, _)| name);
-        let of_item = names.filter(|name| name.split_once('.').is_some_and(|(first, _)| first == item));
-        let mut names = Vec::from_iter(of_item.filter(|name| name.split('.').count() <= MAX_PATH_LENGTH).cloned());
+        let of_item = self.overrides.iter().filter(|given| given.item() == item).map(|given| given.name.clone());
+        let mut names = Vec::from_iter(of_item.filter(|name| (2..=MAX_PATH_LENGTH).contains(&name.split('.').count())));
         names.sort();
         names
     }
 
     /// Applies an override such as `policy.optim.eps=1e-6` to `call`, creating the records along its path.
     fn set_option(&mut self, name: &str, call: &mut Expr) -> Option<()> {
-        let value = self.option_value(name)?;
-        let span = Span::new(value.span.file, 0, name.len());
+        let given = self.override_of(name)?;
+        let value = option_value(given);
+        let span = given.name_span();
         self.record_override(&Name { text: name.into(), span }, "option", "An option of an item.".into());
 
         let mut target = call;
@@ -185,25 +181,18 @@ impl Sema<'_> {
         *target = value;
         Some(())
     }
+}
 
-    /// Parses an override's value as a literal, list, record, range or call. Anything else is text, so text needs no quotes.
-    fn option_value(&mut self, name: &str) -> Option<Expr> {
-        let value = self.override_value(name)?.to_string();
-        let assignment = format!("{name}={value}");
-        let existing = self.sources.iter().find(|(_, source)| source.name == COMMAND_LINE && source.text == assignment);
-        let file =
-            existing.map(|(id, _)| id).unwrap_or_else(|| self.sources.add(Source::new(COMMAND_LINE, &assignment)));
-
-        // Padding in place of `name=` makes the parsed spans point into the whole assignment.
-        let start = name.len() + 1;
-        let (parsed, errors) = crate::syntax::parse_expression(file, &(" ".repeat(start) + &value));
-        let is_text = match parsed.kind {
-            ExprKind::Name(_) | ExprKind::Member { .. } | ExprKind::Binary { .. } => true,
-            _ => !errors.is_empty(),
-        };
-        let text = Expr { id: ExprId(0), span: Span::new(file, start, assignment.len()), kind: ExprKind::Text(value) };
-        Some(if is_text { text } else { parsed })
-    }
+/// Parses an override's value as a literal, list, record, range or call. Anything else is text, so text needs no quotes.
+fn option_value(given: &Override) -> Expr {
+    // Padding in place of `name=` makes the parsed spans point into the whole assignment.
+    let span = given.value_span();
+    let (parsed, errors) = crate::syntax::parse_expression(span.file, &(" ".repeat(span.lo as usize) + &given.value));
+    let is_text = match parsed.kind {
+        ExprKind::Name(_) | ExprKind::Member { .. } | ExprKind::Binary { .. } => true,
+        _ => !errors.is_empty(),
+    };
+    if is_text { Expr { id: ExprId(0), span, kind: ExprKind::Text(given.value.clone()) } } else { parsed }
 }
 
 /// The position of the argument with this label.

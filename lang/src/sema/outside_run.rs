@@ -14,9 +14,9 @@ impl Sema<'_> {
     ///
     /// Returns the errors of the params without a value, which matter only if the expression reads them.
     pub(crate) fn open_program(&mut self, program: &Request, inputs: &[(String, String)]) -> Vec<Diagnostic> {
-        self.overrides = program.overrides.to_vec();
         self.add_module(program.name, program.text);
         self.add_prelude();
+        self.add_overrides(program.overrides);
         self.imports(PROGRAM);
         self.link_lone_task();
 
@@ -26,7 +26,7 @@ impl Sema<'_> {
                 || self.declaration(PROGRAM, name).is_some()
                 || matches!(self.item(name, PROGRAM), Some(Def::Setting))
             {
-                self.overrides.push((name.clone(), value.clone()));
+                self.add_overrides(&[(name.clone(), value.clone())]);
             }
         }
         self.params();

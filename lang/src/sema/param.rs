@@ -1,8 +1,9 @@
 //! Params: types, ranges, defaults and the values given for a run.
 
 use crate::ast::{self, ExprKind, ItemKind, TypeKind};
-use crate::diag::{Code, Diagnostic};
+use crate::diag::{Code, Diagnostic, Label};
 use crate::graph::{Const, Param};
+use crate::overrides::Override;
 use crate::source::Span;
 
 use super::{Def, Env, PROGRAM, Sema, UsedItem, nearest};
@@ -16,6 +17,8 @@ enum Domain<'t> {
     Float,
     Bool,
     Text,
+    /// Several texts, whose value is their JSON.
+    TextList,
     Secret,
     Enum(&'t [(String, Span)]),
 }
@@ -36,9 +39,29 @@ impl Sema<'_> {
         }
     }
 
+    /// Adds the overrides of a run. A later one of the same name wins.
+    pub(crate) fn add_overrides(&mut self, overrides: &[(String, String)]) {
+        for (name, value) in overrides {
+            self.overrides.retain(|earlier| earlier.name != *name);
+            self.overrides.push(Override::new(name, value, &mut self.sources));
+        }
+    }
+
+    pub(super) fn override_of(&self, name: &str) -> Option<&Override> {
+        self.overrides.iter().find(|given| given.name == name)
+    }
+
     /// The value that the run gives for a name.
     pub(super) fn override_value(&self, name: &str) -> Option<&str> {
-        self.overrides.iter().rfind(|(given, _)| given == name).map(|(_, value)| value.as_str())
+        Some(&self.override_of(name)?.value)
+    }
+
+    /// Fails with an error about the value of `name`, which points at its override if it has one.
+    pub(super) fn refuse_override<T>(&mut self, name: &str, mut error: Diagnostic) -> Option<T> {
+        if let Some(given) = self.override_of(name) {
+            error.labels.insert(0, Label { span: given.value_span(), text: String::new() });
+        }
+        self.fail(error)
     }
 
     /// Evaluates a param, and returns its index in the graph.
@@ -137,6 +160,7 @@ impl Sema<'_> {
                 "secret" => Some(Domain::Secret),
                 _ => self.no_param_type(n, ty.span),
             },
+            TypeKind::List(n) if n == "text" => Some(Domain::TextList),
             TypeKind::List(n) => self.no_param_type(&format!("{n}[]"), ty.span),
         }
     }
@@ -144,7 +168,7 @@ impl Sema<'_> {
     fn no_param_type<T>(&mut self, name: &str, span: Span) -> Option<T> {
         self.fail(
             Diagnostic::error(Code::WrongType, span, format!("no parameter has type `{name}`")).help(
-                "types are `int`, `float`, `bool`, `text`, `secret`, `public`, `path`, `checkpoint` and enums such as `\"a\" | \"b\"`",
+                "types are `int`, `float`, `bool`, `text`, `text[]`, `secret`, `public`, `path`, `checkpoint` and enums such as `\"a\" | \"b\"`",
             ),
         )
     }
@@ -181,6 +205,10 @@ impl Sema<'_> {
         }
 
         let mut env = Env::of_program();
+        if matches!(domain, Domain::TextList) {
+            return Some(text_list(self.texts_of(expr, &mut env, &declared.name.text)?));
+        }
+
         let value = self.constant_of(expr, &mut env, &declared.name.text)?;
         let value = match (domain, value) {
             (Domain::Int, v @ Const::Int(_)) | (Domain::Bool, v @ Const::Bool(_)) => v,
@@ -214,7 +242,13 @@ impl Sema<'_> {
         range: &Option<Limits>,
     ) -> Option<Const> {
         let name = &declared.name.text;
+        let text = if text == "none" && self.can_be_switched_off(name) { "" } else { text };
         let value = match domain {
+            Domain::TextList if text == "[]" || text.starts_with("[\"") || text.starts_with("['") => {
+                serde_json::from_str(text).ok().map(text_list)
+            }
+            // A shell passes `\n` on as two characters.
+            Domain::TextList => Some(text_list(vec![text.replace("\\n", "\n")])),
             Domain::Int => text.parse().ok().map(Const::Int),
             Domain::Float => text.parse().ok().filter(|f: &f64| f.is_finite()).map(Const::Float),
             Domain::Bool => text.parse().ok().map(Const::Bool),
@@ -231,9 +265,9 @@ impl Sema<'_> {
             Some(value) => self.check_range(declared, value, range, None),
             None => {
                 let expected = describe_domain(domain);
-                let mut diagnostic = Diagnostic::bare(Code::BadValue, format!("`{name}={text}` is not {expected}"));
-                diagnostic.labels.push(crate::diag::Label { span: declared.name.span, text: "declared here".into() });
-                self.refuse_override(name, diagnostic)
+                let error =
+                    Diagnostic::error(Code::BadValue, declared.name.span, format!("`{name}={text}` is not {expected}"));
+                self.refuse_override(name, error.here("declared here"))
             }
         }
     }
@@ -295,10 +329,17 @@ impl Sema<'_> {
     }
 }
 
+/// The value of a `text[]` param. Empty texts are left out, so `stop=` is the empty list.
+fn text_list(mut texts: Vec<String>) -> Const {
+    texts.retain(|text| !text.is_empty());
+    Const::Text(serde_json::json!(texts).to_string())
+}
+
 fn describe_domain(domain: &Domain) -> &'static str {
     match domain {
         Domain::Int => "a whole number",
         Domain::Float => "a number",
+        Domain::TextList => "a text, or a list such as `[\"a\", \"b\"]`",
         Domain::Bool => "`true` or `false`",
         Domain::Text | Domain::Secret | Domain::Enum(_) => "text",
     }

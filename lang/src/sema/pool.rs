@@ -339,7 +339,7 @@ impl Sema<'_> {
         axes: &[AxisId],
         env: &mut Env,
     ) -> Option<ExprRef> {
-        let x = self.expr(expr, env)?;
+        let x = self.expr_as(elem, expr, env)?;
         let x = self.narrow_to(x, axes[0]);
         if self.elem(x) != elem && (elem, self.elem(x)) != (Elem::Float, Elem::Int) {
             let error = Diagnostic::error(

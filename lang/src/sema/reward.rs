@@ -161,7 +161,8 @@ impl Sema<'_> {
 
         let mut operands = vec![];
         for ((param, expected), expr) in params.iter().zip(matched.iter().copied()) {
-            let (x, at) = self.operand(expr, env)?;
+            let at = expr?.span;
+            let x = self.expr_as(*expected, expr?, env)?;
             let actual = self.elem(x);
             let fits = actual == *expected
                 // A text is accepted as a chat of one message.

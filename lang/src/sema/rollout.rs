@@ -13,7 +13,8 @@ use crate::graph::{
 use crate::source::Span;
 
 use super::args::{MAX_GROUP, MAX_ROWS, MAX_TOKENS, label, optional, required};
-use super::{Def, Env, LocalKind, Origin, Sema, Val, describe};
+use super::options::labelled;
+use super::{Def, Env, LocalKind, Origin, Prompt, PromptOrigin, Sema, Val, describe};
 
 impl Sema<'_> {
     /// Lowers `generate(m, prompt, temperature: 1, …)[G: n, T: ..max]`.
@@ -26,11 +27,9 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let args = &self.with_task_sampling(args, env);
-        let with = args.iter().find(|arg| arg.label.as_ref().is_some_and(|l| l.text == "with"));
         // An agent takes no prompt. If `with:` is invalid, this is `None`, and the prompt is optional to avoid a second
         // error.
-        let has_agent = with.map_or(Some(false), |arg| self.is_agent(&arg.value));
+        let has_agent = labelled(args, "with").map_or(Some(false), |with| self.is_agent(&args[with].value));
         let slots = [
             required("model"),
             if has_agent == Some(false) { required("prompt") } else { optional("prompt") },
@@ -50,8 +49,7 @@ impl Sema<'_> {
             label("prefix"),
             label("keep"),
         ];
-        let matched = self.arguments(callee, args, &slots)?;
-        let option = |name: &str| matched[slots.iter().position(|slot| slot.name == name)?];
+        let [model_arg, prompt_arg, ..] = self.fixed_arguments(callee, args, &slots)?;
 
         let scope = self.require_body(span, "generate")?;
         if self.train_block.is_some() {
@@ -61,16 +59,31 @@ impl Sema<'_> {
             );
         }
 
-        let (model, roles) = self.samplers(option("model")?, env)?;
-        let (prompt, chat) = match option("prompt") {
-            Some(expr) if has_agent == Some(true) => {
-                let error = Diagnostic::error(Code::WrongArguments, expr.span, "an agent writes its own prompts");
+        let (model, roles) = self.samplers(model_arg?, env)?;
+        let given_prompt = match prompt_arg {
+            Some(expr) => Some((self.prompt_value(expr, env)?, expr.span)),
+            None => None,
+        };
+
+        let mut args = args.to_vec();
+        if given_prompt.is_some_and(|(prompt, _)| prompt.is_of_task()) {
+            self.add_task_sampling(&mut args);
+        }
+        let matched = self.arguments(callee, &args, &slots)?;
+        let option = |name: &str| matched[slots.iter().position(|slot| slot.name == name)?];
+
+        let has_agent = option("with").is_some_and(|with| self.is_agent(with) == Some(true));
+        let (prompt, chat) = match given_prompt {
+            Some((prompt, at)) if !has_agent => self.call_input(prompt, at)?,
+            Some((Prompt { origin: PromptOrigin::Task | PromptOrigin::TaskColumn, .. }, _)) | None => {
+                (self.constant(&Const::Text(String::new()), span), true)
+            }
+            Some((_, at)) => {
+                let error = Diagnostic::error(Code::WrongArguments, at, "an agent writes its own prompts");
                 return self.fail(error.help(
                     "remove this one, and pass the agent what it needs: `generate(policy, with: solver(question))`",
                 ));
             }
-            Some(expr) => self.prompt_argument(expr, env)?,
-            None => (self.constant(&Const::Text(String::new()), span), true),
         };
 
         let sampling = self.sampling(option, env)?;
@@ -336,12 +349,15 @@ impl Sema<'_> {
         expr: &Expr,
         env: &mut Env,
     ) -> Option<(ExprRef, ExprRef)> {
-        let (text, at) = self.operand(Some(expr), env)?;
+        let at = expr.span;
+        let response = self.val(expr, env)?;
+        let is_prompt = matches!(response, Val::Prompt(Prompt { is_chat: true, .. }));
+        let text = self.as_expr(response, expr)?;
         match (self.elem(prompt), self.elem(text)) {
+            _ if is_prompt => return self.prompt_as_response(at, prompt_span),
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
             (_, Elem::Chat) if is_chat && self.sources.get(at.file).slice(at) == "prompt" => {
-                let error = Diagnostic::error(Code::WrongType, at, "`prompt` is in the place of the response");
-                return self.fail(error.label(prompt_span, "the prompt").help("`answer` takes the prompt first"));
+                return self.prompt_as_response(at, prompt_span);
             }
             (_, Elem::Chat) if is_chat => prompt = self.as_messages(prompt, prompt_span),
             (_, Elem::Chat) => {
@@ -364,6 +380,12 @@ impl Sema<'_> {
         let text = self.with_row_per_step(text);
         self.check_not_per_token(text, at)?;
         Some((prompt, text))
+    }
+
+    fn prompt_as_response<T>(&mut self, at: Span, prompt_span: Span) -> Option<T> {
+        let error =
+            Diagnostic::error(Code::WrongType, at, format!("{} is in the place of the response", self.quote(at)));
+        self.fail(error.label(prompt_span, "the prompt").help("`answer` takes the prompt first"))
     }
 
     /// Another `chat` column of the dataset that has the `chat` column `column`.
@@ -393,39 +415,36 @@ impl Sema<'_> {
 
     /// Lowers a prompt. The flag says whether the chat template is applied to it.
     pub(crate) fn prompt_argument(&mut self, expr: &Expr, env: &mut Env) -> Option<(ExprRef, bool)> {
-        let prompt = if let Some(name) = self.task_prompt_name(expr, env) {
-            self.record_callee(&Name { text: name.into(), span: expr.span }, env.module);
-            self.task_prompt(name, expr.span)
-        } else {
-            self.val(expr, env)
-        };
-        let (x, chat) = match prompt? {
-            Val::Prompt(x) => (x, true),
-            Val::Poison => return None,
-            Val::Rollout(rollout) => (self.history(rollout, expr.span), true),
-            Val::Expr(x) if self.elem(x) == Elem::Chat => (x, true),
-            Val::Expr(x) if self.elem(x) == Elem::Text => (x, false),
-            Val::Expr(x) => {
-                let text = self.quote(expr.span);
-                let actual = describe(self.elem(x));
-                return self.fail(Diagnostic::error(
-                    Code::WrongType,
-                    expr.span,
-                    format!("a prompt is text or a chat, and {text} is {actual}"),
-                ));
-            }
-            _ => {
-                let text = self.quote(expr.span);
-                return self.fail(Diagnostic::error(
-                    Code::WrongType,
-                    expr.span,
-                    format!("a prompt is text or a chat, and {text} is neither"),
-                ));
-            }
-        };
+        let prompt = self.prompt_value(expr, env)?;
+        self.call_input(prompt, expr.span)
+    }
 
+    fn prompt_value(&mut self, expr: &Expr, env: &mut Env) -> Option<Prompt> {
+        let val = match self.val(expr, env)? {
+            Val::Rollout(rollout) => Val::Expr(self.history(rollout, expr.span)),
+            val => val,
+        };
+        self.require_prompt(val, expr.span)
+    }
+
+    /// E017 unless a value is a prompt, a text or a chat.
+    pub(super) fn require_prompt(&mut self, val: Val, at: Span) -> Option<Prompt> {
+        self.as_prompt(&val).or_else(|| {
+            let actual = match val {
+                Val::Poison => return None,
+                Val::Expr(x) => describe(self.elem(x)),
+                _ => "neither",
+            };
+            let message = format!("a prompt is text or a chat, and {} is {actual}", self.quote(at));
+            self.fail(Diagnostic::error(Code::WrongType, at, message))
+        })
+    }
+
+    /// [`Sema::model_input`] in the layout of a call's rows.
+    fn call_input(&mut self, prompt: Prompt, at: Span) -> Option<(ExprRef, bool)> {
+        let (x, chat) = self.model_input(prompt, at)?;
         let x = self.with_row_per_step(x);
-        self.check_not_per_token(x, expr.span)?;
+        self.check_not_per_token(x, at)?;
         Some((x, chat))
     }
 

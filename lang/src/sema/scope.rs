@@ -94,7 +94,10 @@ impl Sema<'_> {
         {
             let def = self.graph.expr(column).span;
             self.record_val(span, Some(def), &Val::Expr(column));
-            return Some(Val::Expr(column));
+            return Some(self.column_in_scope(name, column, env));
+        }
+        if name == "prompt" && env.columns && self.is_task_module(env.module) && self.item(name, env.module).is_none() {
+            return self.task_value(name, span);
         }
 
         if let Some((def, at)) = self.item_at(name, env.module) {
@@ -124,7 +127,7 @@ impl Sema<'_> {
     pub(crate) fn item_at(&self, name: &str, module: usize) -> Option<(Def, Span)> {
         let in_module = self.modules.get(module)?.names.get(name);
         let prelude = || self.modules.get(PRELUDE)?.names.get(name);
-        in_module.or_else(prelude).cloned()
+        in_module.or_else(prelude).cloned().or_else(|| Some((self.settings_builtin(name)?, Span::default())))
     }
 
     fn item_value(&mut self, def: &Def, name: &str, span: Span) -> Option<Val> {
@@ -160,7 +163,7 @@ impl Sema<'_> {
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a dataset, not a value"))
                     .help("use its columns by name inside `step over` and `eval … over`"),
             ),
-            Def::Reward(_) | Def::Fn { .. } | Def::Score | Def::WithKl => self.fail(
+            Def::Reward(_) | Def::Fn { .. } | Def::Score | Def::WithKl | Def::HasAdapter => self.fail(
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
                     .help(format!("as in `{name}(…)`")),
             ),

@@ -48,23 +48,14 @@ impl Sema<'_> {
         let x_arg = matched[0]?;
         let at = x_arg.span;
 
-        let operand = if self.task_prompt_name(x_arg, env).is_some() {
-            // The task's prompt gets settings such as `system`, as it would in `generate`.
-            let (prompt, is_chat) = self.prompt_argument(x_arg, env)?;
-            let operand =
-                if is_chat && self.elem(prompt) == Elem::Text { Val::Prompt(prompt) } else { Val::Expr(prompt) };
-            if self.ty(prompt).axes.is_empty() {
-                return Some(operand);
+        match self.val(x_arg, env)? {
+            // A task may have one prompt for all rows.
+            Val::Prompt(prompt) if prompt.is_of_task() && self.ty(prompt.content).axes.is_empty() => {
+                Some(Val::Prompt(prompt))
             }
-            operand
-        } else {
-            self.val(x_arg, env)?
-        };
-
-        match operand {
-            Val::Prompt(x) => {
-                let choice = self.choice(builtin, callee, &matched, (x, at), env)?;
-                Some(Val::Prompt(self.select_value(x, choice, at, span)?))
+            Val::Prompt(prompt) => {
+                let choice = self.choice(builtin, callee, &matched, (prompt.content, at), env)?;
+                Some(Val::Prompt(prompt.with(self.select_value(prompt.content, choice, at, span)?)))
             }
             Val::Expr(x) => {
                 let choice = self.choice(builtin, callee, &matched, (x, at), env)?;

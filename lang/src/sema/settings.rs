@@ -6,10 +6,9 @@
 
 use crate::ast::{self, Item, ItemKind};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Const, Node, NodeKind, Schedule, Stale};
+use crate::graph::Const;
 use crate::source::Span;
 
-use super::override_problem::OverrideProblemKind;
 use super::{Def, PROGRAM, Sema, UsedItem};
 
 /// The shared params of the program that is being lowered.
@@ -35,10 +34,6 @@ impl Sema<'_> {
         if path == "std.settings" {
             self.settings.module = Some(module);
             self.define_settings(module);
-            // The compiler implements `with_kl`, so no text declares it. It borrows the span of `plus_kl`, which it
-            // calls.
-            let (_, span) = self.item_at("plus_kl", module)?;
-            self.modules[module].names.insert("with_kl".into(), (Def::WithKl, span));
         }
         Some(module)
     }
@@ -56,8 +51,8 @@ impl Sema<'_> {
         for (name, span) in visible {
             self.record_setting(&name, span);
         }
-        for (name, _) in self.overrides.clone() {
-            self.shared_param(&name);
+        for given in self.overrides.clone() {
+            self.shared_param(&given.name);
         }
     }
 
@@ -126,49 +121,25 @@ impl Sema<'_> {
         })
     }
 
-    /// L002 for the overrides that have no effect.
-    pub(super) fn warn_ineffective_overrides(&mut self) {
-        if self.settings.module.is_none() || self.failed() {
-            return;
-        }
-        for (index, param) in self.graph.params.clone().iter().enumerate().filter(|(_, param)| param.overridden) {
-            if let Some(help) = self.no_effect_reason(&param.name, index) {
-                let message = format!("`{}=` has no effect on this run", param.name);
-                let warning = Diagnostic::warning(Code::UnusedParam, param.span, message).help(help);
-                self.report_override(&param.name, OverrideProblemKind::NoEffect, warning);
-            }
-        }
+    /// Whether `name=none` switches a setting off. That holds for those that are empty in `std.settings`.
+    pub(super) fn can_be_switched_off(&self, name: &str) -> bool {
+        self.has_implicit_options() && matches!(self.library_default(name), Some("\"\"" | "[]"))
     }
 
-    /// The reason why overriding a param has no effect; `None` if it has one.
-    fn no_effect_reason(&self, name: &str, index: usize) -> Option<&'static str> {
-        Some(match name {
-            "epochs" if self.is_param("steps") && matches!(self.graph.schedule, Schedule::Iterations(_)) => {
-                "`steps=` sets the length; give only one of the two"
-            }
-            "clip" | "low" | "high" | "delta" if self.is_param("passes") && self.is_on_policy() => {
-                "the ratio is 1 in the first update on a rollout; `passes=2` makes a second one"
-            }
-            "score" if self.task.is_some() && !self.has_scored() => "neither the algorithm nor an evaluation reads it",
-            // The params above can be read and still have no effect. The arms below explain why a param was never read.
-            _ if self.used.contains(&UsedItem::Param(index)) => return None,
-            "bits" => "only the base of an adapter is quantized; add `lora=16`",
-            "system" | "thinking" => "it needs a prompt that goes through the chat template",
-            "temperature" => "each `generate` or the task's `sampling()` sets its own, or nothing is sampled",
-            "eval_every" | "held_rows" => "it needs an evaluation; `held=0.1` holds out a tenth of the rows",
-            "judge_model" | "judge_url" | "rubric" => "it belongs to `score=llm_judge`",
-            _ => "with these params, neither the algorithm nor its task reads it",
-        })
+    /// The default of a setting as `std.settings` writes it.
+    pub(super) fn library_default(&self, name: &str) -> Option<&str> {
+        let span = self.declaration(self.settings.module?, name)?.0.default.as_ref()?.span;
+        Some(self.sources.get(span.file).slice(span))
     }
 
-    /// Whether every update is the first one on responses from the current weights.
-    fn is_on_policy(&self) -> bool {
-        self.nodes.iter().all(|Node { kind, .. }| match kind {
-            NodeKind::Train(train) => train.epochs == 1 && train.minibatch.is_none(),
-            NodeKind::Generate { stale, engine, .. } => *stale == Stale::Plain(0) && engine.is_none(),
-            NodeKind::Append(_) => false,
-            _ => true,
-        })
+    /// A built-in function that exists only with `std.settings`.
+    pub(super) fn settings_builtin(&self, name: &str) -> Option<Def> {
+        self.settings.module?;
+        match name {
+            "with_kl" => Some(Def::WithKl),
+            "has_adapter" => Some(Def::HasAdapter),
+            _ => None,
+        }
     }
 
     fn define_settings(&mut self, module: usize) {
@@ -185,7 +156,7 @@ impl Sema<'_> {
     /// * for the default: a task chosen for this run, the program, the program's own task, `std.settings`.
     fn merged_declaration(&self, name: &str) -> Option<(ast::Param, String)> {
         let program = self.declaration(PROGRAM, name);
-        let library = self.declaration(self.settings.module?, name);
+        let library = self.declaration(self.settings.module?, name).filter(|_| !self.hides_sampling_setting(name));
         let task = self.task.as_ref().and_then(|task| self.declaration(task.module, name));
         let is_task_chosen = self.task.as_ref().is_some_and(|task| task.is_chosen);
         let chosen = if is_task_chosen { task } else { None };

@@ -104,6 +104,10 @@ impl Sema<'_> {
         match self.val(expr, env)? {
             Val::Poison => None,
             Val::Expr(x) if self.elem(x) == Elem::Text => self.per_response(x, "prefix", expr.span).map(Prefix::Text),
+            Val::Prompt(prompt) if prompt.is_of_task() => {
+                let text = self.prompt_text(prompt, expr.span);
+                self.per_response(text, "prefix", expr.span).map(Prefix::Text)
+            }
             Val::Rollout(rollout) if !self.has_environment(rollout) && self.split_source(rollout).is_none() => {
                 Some(self.rollout_prefix(rollout))
             }

@@ -32,7 +32,8 @@ impl Sema<'_> {
 
         let mut operands = vec![];
         for argument in &matched {
-            let (x, at) = self.operand(*argument, env)?;
+            let at = (*argument)?.span;
+            let x = self.expr_as(Elem::Text, (*argument)?, env)?;
             if self.elem(x) != Elem::Text {
                 return self.wrong_type(&format!("`{name}`"), "text", x, at);
             }
@@ -120,7 +121,8 @@ impl Sema<'_> {
     /// Lowers `text(x)`, `text(x, decimals: 2)`.
     pub(crate) fn text(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let [x_arg, decimals_arg] = self.fixed_arguments(callee, args, &[required("x"), label("decimals")])?;
-        let (x, at) = self.operand(x_arg, env)?;
+        let at = x_arg?.span;
+        let x = self.expr_as(Elem::Text, x_arg?, env)?;
         let decimals = match decimals_arg {
             Some(expr) => {
                 self.check_number("text(…, decimals:)", x, at)?;

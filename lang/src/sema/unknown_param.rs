@@ -2,8 +2,9 @@
 
 use crate::diag::{Code, Diagnostic};
 use crate::graph::Param;
+use crate::overrides::Override;
+use crate::reference;
 
-use super::override_problem::OverrideProblemKind;
 use super::{PROGRAM, Sema, nearest};
 
 /// Arguments of TRL's configurations and scripts, each with our names for it in order of preference. A name with a leading dot
@@ -67,11 +68,13 @@ impl Sema<'_> {
 
         // After an error, the item of an option may not have been lowered.
         let has_failed = self.failed();
-        for (name, _) in self.overrides.clone() {
+        for (index, Override { name, .. }) in self.overrides.clone().into_iter().enumerate() {
             if self.graph.params.iter().all(|param| param.name != name) && !(has_failed && name.contains('.')) {
                 let message = format!("`{}` has no parameter `{name}`", self.modules[PROGRAM].name);
-                let error = Diagnostic::bare(Code::UnknownParam, message).help(self.param_help(&name));
-                self.report_override(&name, OverrideProblemKind::UnknownName, error);
+                // The value is not shown, since a misspelt name may be that of a secret.
+                self.overrides[index] = Override::new(&name, "…", &mut self.sources);
+                let error = Diagnostic::error(Code::UnknownParam, self.overrides[index].name_span(), message);
+                self.report(error.help(self.param_help(&name)));
             }
         }
     }
@@ -98,7 +101,10 @@ impl Sema<'_> {
             let columns = Vec::from_iter(task.rows.columns.iter().map(|column| column.name.text.as_str()));
             return format!("it learns from `{}=`, whose rows have {}", task.rows.name.text, columns.join(", "));
         }
-        if self.task.is_some() && ["top_p", "top_k", "min_p", "stop"].contains(&name) {
+        if self.task.is_some()
+            && reference::builtin("generate")
+                .is_some_and(|call| call.arguments().iter().any(|option| option.optional && option.label == name))
+        {
             return format!("it is an option of `generate`, which a task sets with `fn sampling() = {{ {name}: … }}`");
         }
         if let Some(similar) =

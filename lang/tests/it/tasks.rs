@@ -1,6 +1,6 @@
 //! Tasks, shared settings, and options from the command line.
 
-use rlhf_lang::compile::{Compiled, OverrideProblemKind, Request, compile};
+use rlhf_lang::compile::{Compiled, Request, compile};
 use rlhf_lang::graph::{Base, Const, Graph, ModelKind, NodeKind, Schedule};
 
 /// A task whose columns have the names of bindings and params of `ppo`.
@@ -12,7 +12,7 @@ fn score(roll: rollout) = contains(roll.answer, target)
 "#;
 
 /// Compiles a text, or the shipped program of that name, with `name=value` words.
-fn compiled(program: &str, words: &[&str]) -> Compiled {
+pub fn compiled(program: &str, words: &[&str]) -> Compiled {
     let shipped = rlhf_shipped::algorithms().iter().find(|(name, _)| *name == program);
     let pairs = words.iter().filter_map(|word| word.split_once('='));
     let overrides = Vec::from_iter(pairs.map(|(name, value)| (name.to_string(), value.to_string())));
@@ -30,12 +30,12 @@ pub fn graph(program: &str, words: &[&str]) -> Graph {
     graph.unwrap_or_else(|| panic!("{program} {words:?}: {diagnostics:#?}"))
 }
 
-fn setting(program: &str, words: &[&str], name: &str) -> f64 {
+pub fn setting(program: &str, words: &[&str], name: &str) -> f64 {
     let params = graph(program, words).params;
     params.iter().find(|param| param.name == name).and_then(|param| param.value.number()).expect("it is a number")
 }
 
-fn assert_reports(program: &str, words: &[&str], code: &str, part: &str) {
+pub fn assert_reports(program: &str, words: &[&str], code: &str, part: &str) {
     let diagnostics = compiled(program, words).diagnostics;
     let is_reported =
         diagnostics.iter().any(|d| d.code == code && format!("{} {:?}", d.message, d.help).contains(part));
@@ -177,17 +177,20 @@ fn invalid_and_ineffective_settings_are_reported_with_help() {
 }
 
 #[test]
-fn invalid_override_is_reported_with_its_name_and_kind() {
-    for (word, name, kind) in [
-        ("colour=red", "colour", OverrideProblemKind::UnknownName),
-        ("group=many", "group", OverrideProblemKind::BadValue),
-        ("group=0", "group", OverrideProblemKind::BadValue),
-        ("prompts=", "prompts", OverrideProblemKind::BadValue),
-        ("held=1.5", "held", OverrideProblemKind::BadValue),
-        ("bits=4", "bits", OverrideProblemKind::NoEffect),
+fn diagnostics_about_an_override_point_at_it() {
+    for (word, code, marked) in [
+        ("colour=red", "E012", "colour"),
+        ("group=many", "E013", "many"),
+        ("group=0", "E013", "0"),
+        ("thinking=maybe", "E013", "maybe"),
+        ("stop=['a']", "E013", "['a']"),
+        ("task=gsm8", "E040", "gsm8"),
+        ("held=1.5", "E013", "1.5"),
+        ("bits=4", "L002", "bits=4"),
     ] {
-        let problems = compiled("grpo", &["lr=1e-6", word]).override_problems;
-        let named = Vec::from_iter(problems.iter().map(|problem| (problem.name.as_str(), problem.kind)));
-        assert_eq!(named, [(name, kind)], "{word}");
+        let Compiled { diagnostics, sources, .. } = compiled("grpo", &["lr=1e-6", word]);
+        let span = diagnostics.iter().find(|d| d.code == code).and_then(|d| d.span()).expect(word);
+        let source = sources.get(span.file);
+        assert_eq!((&*source.name, source.slice(span)), ("command line", marked));
     }
 }

@@ -116,7 +116,7 @@ fn advice_for_a_shipped_program_names_a_setting() {
     let row = json!({"prompt": "a", "completion": "b", "tools": [{"type": "function", "function": {"name": "f"}}]});
     let scene = Scene::with(&[("rows.jsonl", &row.to_string())]);
     let warning = &events(&scene, "sft", &["demos=rows.jsonl", "limit=16"])[0];
-    assert!(warning["help"].as_str().unwrap().contains("`template=FILE`"), "{warning}");
+    assert!(warning["help"].as_str().unwrap().contains("`template=`"), "{warning}");
 }
 
 #[test]

@@ -10,7 +10,6 @@ use rlhf_text::{Conversation, Tokenizer, Turn};
 
 use crate::encoder::{EncodeError, Encoder, Example, Tally};
 use crate::finding::{Finding, Subject};
-use crate::settings_advice::PLAIN_FORM;
 
 /// A text that no data has and no template changes.
 const PROBE: &str = "qzjxprobeqzjx";
@@ -181,7 +180,7 @@ impl TemplateStats {
 
 /// The end of a help text, for prompts that need no template.
 fn plain_form(encoder: &Encoder) -> String {
-    if encoder.call.has_trl_forms { format!("; {PLAIN_FORM} applies no template to text") } else { String::new() }
+    if encoder.call.has_trl_forms { "; `trl: plain` applies no template to text".into() } else { String::new() }
 }
 
 /// D310: the checkpoint has no chat template.

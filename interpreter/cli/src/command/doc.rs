@@ -4,6 +4,7 @@ use rlhf_driver::program;
 use rlhf_driver::{Error, Result};
 use rlhf_lang::ide::one_line;
 use rlhf_lang::reference::{self, Chapter, Entry};
+use rlhf_lang::settings::Setting;
 use rlhf_lang::source::FileId;
 use rlhf_lang::syntax::{ast, parse};
 
@@ -45,7 +46,12 @@ pub fn doc(args: &Doc) -> Result<u8> {
     let paths = functions.iter().map(|f| f.path());
     let modules = modules().map(|m| m.path.to_string());
     let entries = reference::entries().iter().map(|e| e.name.to_string());
-    let names: Vec<String> = bare.chain(paths).chain(modules).chain(entries).collect();
+    let names: Vec<String> = bare
+        .chain(paths)
+        .chain(modules)
+        .chain(entries)
+        .chain(Setting::all().iter().map(|setting| setting.name.clone()))
+        .collect();
     let suggestion = crate::words::similar(name, names.iter().map(String::as_str));
     Err(Error::usage(
         format!("nothing is called `{name}`"),
@@ -152,7 +158,31 @@ fn lookup(name: &str) -> Vec<String> {
     }
     let entries = reference::entries().iter().filter(|e| e.name == name);
     pages.extend(entries.map(entry));
+
+    pages.extend(declarations("std.settings", name));
+    if pages.is_empty() {
+        let tasks = rlhf_stdlib::tasks().map(|task| format!("task.{task}"));
+        pages.extend(tasks.chain(["std.task".into()]).filter_map(|path| declarations(&path, name)));
+    }
     pages
+}
+
+/// The page of an item or a column that the settings or a shipped task declare.
+fn declarations(path: &str, name: &str) -> Option<String> {
+    let text = rlhf_stdlib::declarations(path)?;
+    let name = name.strip_prefix(&format!("{path}.")).unwrap_or(name);
+    let item = parse(FileId(0), text).0.items.into_iter().find(|item| match &item.kind {
+        ast::ItemKind::Param(param) => param.name.text == name,
+        ast::ItemKind::Fn(function) => function.name.text == name,
+        ast::ItemKind::Reward(reward) => reward.name.text == name,
+        ast::ItemKind::Data(data) => {
+            data.name.text == name || data.columns.iter().any(|column| column.name.text == name)
+        }
+        _ => false,
+    })?;
+
+    let doc = item.doc.map_or(String::new(), |doc| paragraphs(&doc) + "\n");
+    Some(format!("{}\n\n{doc}    use {path} {{ {name} }}\n", text.get(item.span.range())?))
 }
 
 fn entry(entry: &Entry) -> String {
@@ -194,11 +224,14 @@ fn overview() -> String {
         ("Models", Chapter::Model),
         ("Sources", Chapter::Source),
         ("Types", Chapter::Type),
+        ("Tasks", Chapter::Task),
     ] {
         let names: Vec<&str> = of_chapter(chapter).map(|e| e.name).collect();
         let names = textwrap::fill(&names.join(" "), wrap_options("  ", "  "));
         text += &format!("\n{title}\n{names}\n");
     }
+    let settings = Vec::from_iter(Setting::all().iter().map(|setting| &*setting.name));
+    text += &format!("\nSettings\n{}\n", textwrap::fill(&settings.join(" "), wrap_options("  ", "  ")));
     text + "\n`rlhf doc NAME` shows the details of each.\n"
 }
 

@@ -17,7 +17,7 @@ use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::manifest::{self, Manifest};
 use crate::run_dir::resume::StoredRun;
-use crate::{Error, Level, Program, Result, program, shell};
+use crate::{Error, Level, Program, Result, paths, program, shell};
 
 /// Action that `--continue` takes in a run directory.
 pub enum Continuation {
@@ -202,7 +202,10 @@ fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: 
         let now = &param.value;
         if let Some(before) = manifest.params.get(name).filter(|before| *before != now) {
             let [before, now] = [before, now].map(program::given);
-            if !secrets::is_same_setting(param, &before, &now) {
+            // An earlier version may have recorded a path as it was typed, or in another spelling.
+            let is_as_typed = param.source().is_none() && program.params.contains(&(name.clone(), before.clone()));
+            let is_same_path = is_as_typed || paths::name_same_files(&before, &now, &program.folder);
+            if !is_same_path && !secrets::is_same_setting(param, &before, &now) {
                 changes.push(format!("`{name}` was {before} and is {now}"));
             }
         }

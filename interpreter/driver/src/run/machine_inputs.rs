@@ -8,7 +8,7 @@ use rlhf_reports::InputKind;
 
 use super::validate::Validated;
 use super::{RunOptions, tensor_samples};
-use crate::replaced;
+use crate::python_objects;
 use crate::run_dir::inputs::{self, HashedFile};
 use crate::run_dir::manifest;
 
@@ -23,7 +23,7 @@ pub fn collect(options: &RunOptions, run: &Validated, checkpoints: &[PathBuf]) -
 
     let mut files = inputs::with_files(&run.graph, &run.program.folder, checkpoints, []);
     // Every Python process pickles its functions by itself, and equal functions can give different bytes.
-    files.retain(|input, _| input.kind != InputKind::Code || replaced::split_stored(&input.path).is_none());
+    files.retain(|input, _| input.kind != InputKind::Code || python_objects::split_stored(&input.path).is_none());
     let files = files
         .into_iter()
         .map(|(input, files)| InputDigests { label: input.to_string(), files: file_digests(input.kind, files) });

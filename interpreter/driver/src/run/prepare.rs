@@ -42,7 +42,7 @@ use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
 use crate::run_dir::resume::StoredRun;
 use crate::run_dir::{create, earlier_models};
-use crate::{Diagnostic, Error, Result, replaced};
+use crate::{Diagnostic, Error, Result, python_objects};
 
 /// The parts of a job that depend on downloads or on an earlier launch.
 struct Resolved<'a> {
@@ -98,7 +98,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         lock = Some(DirectoryLock::acquire(&out)?);
     }
     if is_first {
-        replaced::store(&mut resolved.graph, &out).map_err(|e| unwritable(&out, &e))?;
+        python_objects::store(&mut resolved.graph, &out).map_err(|e| unwritable(&out, &e))?;
     }
     let job = assemble_job(request, &validated, resolved, sizing, &out, lock.as_ref())?;
 
@@ -356,7 +356,8 @@ fn open_records(
         let texts = validated.sources.iter().skip(1).map(|(_, source)| source);
         let libraries: Vec<_> = texts
             .filter(|source| rlhf_stdlib::module(&source.name).is_none())
-            .filter(|source| source.name != rlhf_lang::compile::COMMAND_LINE)
+            .filter(|source| source.name != rlhf_lang::overrides::COMMAND_LINE)
+            .filter(|source| validated.program.origins.iter().all(|(_, origin)| origin.file.name != source.name))
             .filter(|source| Some(Path::new(&source.name)) != options.placement.plan.as_deref())
             .collect();
         Manifest::create(job, &validated.program, &libraries, checkpoints)?

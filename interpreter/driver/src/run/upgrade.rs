@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use rlhf_lang::fmt::same_code;
-use rlhf_lang::graph::{Graph, Reward};
+use rlhf_lang::graph::{Graph, NodeKind, Op, Reward, Sampling, TextOp};
 
 use crate::{Program, RunDir, shipped_data};
 
@@ -62,6 +62,44 @@ pub(super) fn unscored_notices(stored: &Graph, current: &Graph) -> Vec<String> {
         ))
     };
     current.rewards.iter().filter(|reward| reward.may_leave_unscored()).filter_map(notice).collect()
+}
+
+/// Returns a notice for each call that ran without the settings of its prompt so far, and now gets them.
+pub(super) fn prompt_notices(stored: &Graph, current: &Graph) -> Vec<String> {
+    let earlier = prompt_settings(stored);
+    let changed = prompt_settings(current)
+        .into_iter()
+        .filter(|call| earlier.iter().any(|other| other.name == call.name) && !earlier.contains(call));
+    let notice = |call: PromptSettings| {
+        format!(
+            "this version of rlhf gives `{}` the system message and the options of the task's prompt; so far in this run it lacked them",
+            call.name
+        )
+    };
+    changed.map(notice).collect()
+}
+
+/// The parts of a `generate` or an `answer` that settings can change.
+#[derive(PartialEq)]
+struct PromptSettings<'g> {
+    name: &'g str,
+    /// The number of system messages and template options.
+    additions: usize,
+    sampling: Option<&'g Sampling>,
+}
+
+fn prompt_settings(graph: &Graph) -> Vec<PromptSettings<'_>> {
+    let settings = graph.dag.order().map(|id| graph.dag.node(id)).filter_map(|node| {
+        let (prompt, sampling) = match &node.kind {
+            NodeKind::Generate { prompt, sampling, .. } => (*prompt, Some(sampling)),
+            NodeKind::Answer { prompt, .. } => (*prompt, None),
+            _ => return None,
+        };
+        let ops = graph.unfolded(prompt).into_iter().map(|part| &graph.expr(part).op);
+        let additions = ops.filter(|op| matches!(op, Op::OnText(TextOp::System | TextOp::Options))).count();
+        Some(PromptSettings { name: &node.name, additions, sampling })
+    });
+    settings.collect()
 }
 
 /// Whether a source is a module such as `task.sums` or `std.settings`, rather than a file.

@@ -16,7 +16,7 @@ use rlhf_plan::placement::Placement;
 use super::continuation::{self, Continuation};
 use super::device::{DeviceChoice, check_all_reduce};
 use super::placing::Placing;
-use super::upgrade::{BeforeUpgrade, unscored_notices};
+use super::upgrade::{BeforeUpgrade, prompt_notices, unscored_notices};
 use super::{Origin, Request, RunOptions, keep, models, submission};
 use crate::error::{as_warning, has_errors};
 use crate::plan::allocation::{Allocation, NamedCluster};
@@ -115,6 +115,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;
     if let Some(earlier) = &validated.earlier {
         notices.extend(unscored_notices(&earlier.job.graph, &validated.graph));
+        notices.extend(prompt_notices(&earlier.job.graph, &validated.graph));
     }
     notices.extend_from_slice(&validated.notices);
     Ok(Some(Validated { notices, lock, ..validated }))

@@ -67,7 +67,7 @@ pub fn is_leftover(name: &OsStr) -> bool {
     random.is_some_and(|random| random.len() == 6)
         || name == LOCK
         || name == OWNER
-        || name == crate::replaced::FROM_PYTHON
+        || name == crate::python_objects::FROM_PYTHON
 }
 
 /// Returns the directory in which a process without rank 0 keeps its ranks' logs. That is `expected`, which is created

@@ -18,7 +18,7 @@ use rlhf_reports::{Input, InputKind};
 use rlhf_workers::reward::IMPORTS;
 use sha2::{Digest, Sha256};
 
-use crate::replaced;
+use crate::python_objects;
 
 /// Number and size of the evenly spaced samples of a checkpoint's weights, which can be terabytes.
 const SAMPLES: u64 = 4096;
@@ -57,7 +57,10 @@ pub fn with_files<'i>(
     let mut add = |kind, path: &str, paths: Vec<PathBuf>| {
         let files = digests(kind, paths).unwrap_or_default();
         if let Some(last) = files.last() {
-            inputs.insert(Input { kind, path: replaced::portable(path).into(), sha256: last.digest.clone() }, files);
+            inputs.insert(
+                Input { kind, path: python_objects::portable(path).into(), sha256: last.digest.clone() },
+                files,
+            );
         }
     };
 
@@ -103,7 +106,7 @@ pub fn imported(dir: &Path, folder: &Path) -> Vec<Input> {
     let inputs = entries.iter().filter_map(|entry| serde_json::from_str(&untrusted::read(&entry.path()).ok()?).ok());
     inputs
         .map(|input: Input| Input {
-            path: replaced::portable(&relative(Path::new(&input.path), folder)).into(),
+            path: python_objects::portable(&relative(Path::new(&input.path), folder)).into(),
             ..input
         })
         .collect()

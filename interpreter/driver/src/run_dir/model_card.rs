@@ -42,7 +42,7 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let label = model.label();
     let (score_columns, scores) = Score::table(&Vec::from_iter(dir.scores().into_iter().filter(|s| s.model == label)));
     let data = graph.data.iter().filter(|data| data.pool.is_none());
-    let data = data.map(|data| (data.name.clone(), without_credentials(crate::replaced::portable(&data.path))));
+    let data = data.map(|data| (data.name.clone(), without_credentials(crate::python_objects::portable(&data.path))));
     let params = manifest.param_texts();
     let mut settings = manifest.settings();
     settings.retain(|setting| !params.contains(setting));

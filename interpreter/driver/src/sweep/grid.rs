@@ -130,7 +130,7 @@ fn distribute(programs: &[Program], params: &Params, seeds: usize) -> Result<(Ve
             |combination: &Combination| combination.program.compile().params.iter().any(|param| param.name == *name);
         let is_unknown = taking.is_empty() && lacking.len() == programs.len() && !distinct.iter().any(declares);
         if is_unknown && let Some(value) = params.values[name].first() {
-            distinct.iter_mut().for_each(|combination| value.assign(name, &mut combination.program, None));
+            distinct.iter_mut().for_each(|combination| value.assign(name, &mut combination.program));
         }
     }
     Ok((distinct, recipients.iter().filter_map(|(name, recipients)| recipients.notice(name)).collect()))
@@ -157,7 +157,6 @@ fn refuse_split_reward_list(programs: &[Program], params: &Params) -> Result<()>
 /// Returns the Cartesian product of the params' values for one program.
 fn combinations(program: &Program, params: &Params, seeds: usize) -> Result<Vec<Combination>> {
     let count = count(params, seeds)?;
-    let declared = program.compile();
 
     // `index` is read as a mixed-radix number with one digit per param, which selects that param's value.
     let mut assignments = vec![];
@@ -168,7 +167,7 @@ fn combinations(program: &Program, params: &Params, seeds: usize) -> Result<Vec<
         for (name, values) in &params.values {
             stride /= values.len();
             let value_index = index / stride % values.len();
-            values[value_index].assign(name, &mut program, Some(&declared));
+            values[value_index].assign(name, &mut program);
             value_indices.push(value_index);
         }
         // Compiling learns the secrets that the labels must mask. A task among the values may declare further ones.

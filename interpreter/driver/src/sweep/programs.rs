@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use indexmap::{IndexMap, IndexSet};
-use rlhf_lang::compile::OverrideProblemKind;
+use rlhf_lang::diag::{Code, Diagnostic};
 
 use crate::params::Params;
 use crate::{Error, Program, Result, program};
@@ -63,10 +63,14 @@ pub fn remove_unknown(program: &mut Program, shared: &[String]) -> Vec<String> {
     let mut unknown: Vec<String> = vec![];
     // The error for one unknown name may hide others, so compile again until no more turn up.
     loop {
-        let mut problems = program.compile().override_problems;
-        problems
-            .retain(|problem| matches!(problem.kind, OverrideProblemKind::UnknownName | OverrideProblemKind::NoEffect));
-        let is_unknown = |name: &&String| problems.iter().any(|problem| problem.name == **name);
+        let compiled = program.compile_as_written();
+        let is_unknown = |name: &&String| {
+            let is_declared = compiled.params.iter().any(|param| param.name == **name);
+            let code = if is_declared { Code::UnusedParam } else { Code::UnknownParam };
+            let mut spans =
+                compiled.diagnostics.iter().filter(|diagnostic| diagnostic.code == code).filter_map(Diagnostic::span);
+            spans.any(|span| compiled.overrides.iter().any(|given| given.name == **name && given.span.contains(span)))
+        };
         let more = Vec::from_iter(shared.iter().filter(|name| !unknown.contains(*name)).filter(is_unknown).cloned());
         if more.is_empty() {
             return unknown;

@@ -119,6 +119,7 @@ codes! {
     L016 MisplacedArgument,
     L017 FailedExample,
     L018 GuessedSecret,
+    L019 AmbiguousInput,
 
     // Lints about the method.
     M101 UnanchoredPolicy,

@@ -7,8 +7,9 @@ use std::rc::Rc;
 
 use crate::ast::{self, Item, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic, Label, Level};
+use crate::graph::Builtin;
 use crate::sema::replacement::replaceable;
-use crate::sema::{Def, PROGRAM, Sema, UsedItem, nearest};
+use crate::sema::{Def, PROGRAM, Sema, nearest};
 use crate::source::Span;
 
 use super::{HELD, Task};
@@ -84,7 +85,7 @@ impl Sema<'_> {
     /// instead.
     pub(crate) fn override_name<'s>(&'s self, name: &'s str) -> &'s str {
         let task = self.task.as_ref().filter(|task| task.rows.name.text == name);
-        let is_given = |alias: &&str| self.overrides.iter().any(|(given, _)| given.split('.').next() == Some(*alias));
+        let is_given = |alias: &&str| self.overrides.iter().any(|given| given.item() == *alias);
         task.and_then(|task| task.imported_rows.as_deref()).filter(is_given).unwrap_or(name)
     }
 
@@ -160,6 +161,7 @@ impl Sema<'_> {
             None => &default_task,
         };
         self.warn_of_own_task_param();
+        let span = self.override_of("task").filter(|_| given.is_some()).map_or(span, |given| given.value_span());
         if given.is_some() {
             self.record_override(&Name { text: "task".into(), span }, "task", "The task.".into());
         }
@@ -175,9 +177,9 @@ impl Sema<'_> {
         let (param, _) = self.declaration(PROGRAM, "task")?;
         let is_task = |given: &&str| given.ends_with(".rlhf") || rlhf_stdlib::tasks().any(|task| task == *given);
         let given = self.override_value("task").filter(is_task)?;
-        let message = format!("`task={given}` sets this param of `{}`, and chooses no task", self.graph.name);
+        let message = format!("`task={given}` sets the param `task` of `{}`, and chooses no task", self.graph.name);
         let help = format!("name a general algorithm, as in `grpo task={given}`");
-        self.fail(Diagnostic::warning(Code::MisplacedArgument, param.name.span, message).help(help))
+        self.refuse_override("task", Diagnostic::warning(Code::MisplacedArgument, param.name.span, message).help(help))
     }
 
     fn shipped_task(&mut self, name: &str, span: Span) -> Option<usize> {
@@ -214,7 +216,15 @@ impl Sema<'_> {
         }
 
         let defaults = self.load_declarations("std.task")?;
-        Some(Task { module, defaults, is_chosen: false, rows, imported_rows: None, scoring: Default::default() })
+        Some(Task {
+            module,
+            defaults,
+            is_chosen: false,
+            rows,
+            imported_rows: None,
+            added_columns: vec![],
+            scoring: Default::default(),
+        })
     }
 
     fn check_task_items(&mut self, module: usize) {
@@ -237,35 +247,6 @@ impl Sema<'_> {
         }
     }
 
-    /// L001 for an unused name of the task that resembles a setting or a task function. Other unused names get no warning,
-    /// since another algorithm may read them.
-    pub(crate) fn warn_misspelt_task_names(&mut self) -> Option<()> {
-        let module = self.task.as_ref()?.module;
-        let mut special_names = Vec::from_iter(self.modules[self.settings.module?].names.keys().cloned());
-        special_names.extend(TASK_FUNCTIONS.map(String::from));
-
-        for (name, (def, span)) in self.modules[module].names.clone() {
-            let is_used = match def {
-                Def::Fn { module, item } => self.inlined.contains(&(module, item)),
-                Def::Setting => self
-                    .graph
-                    .params
-                    .iter()
-                    .enumerate()
-                    .any(|(i, p)| p.name == name && self.used.contains(&UsedItem::Param(i))),
-                _ => true,
-            };
-            if !is_used
-                && !special_names.contains(&name)
-                && let Some(similar) = nearest(&name, special_names.iter().map(String::as_str))
-            {
-                let warning = Diagnostic::warning(Code::UnusedBinding, span, format!("`{name}` is never used"));
-                self.report(warning.help(format!("a similar name has a meaning in a task: `{similar}`")));
-            }
-        }
-        Some(())
-    }
-
     /// The definition of a name that the program imports from its task. Reports a name that the task must have and
     /// lacks.
     fn task_export(&mut self, name: &Name) -> Option<Def> {
@@ -279,7 +260,32 @@ impl Sema<'_> {
         {
             return Some(Def::FromTask);
         }
-        if self.has_unparsed_items(task.module) { None } else { self.missing_from_task(name) }
+        if self.has_unparsed_items(task.module) {
+            return None;
+        }
+
+        let has_user_rows = self.override_of(self.override_name(&task.rows.name.text)).is_some();
+        let program = &self.sources.get(name.span.file).text;
+        let is_called = program.contains(&format!("{}(", name.text)) && Builtin::named(&name.text).is_none();
+        if has_user_rows && !is_called { self.add_column(name) } else { self.missing_from_task(name) }
+    }
+
+    /// Declares an imported name as a text column of the user's rows. Held-out rows need it only for the program's own `eval`.
+    fn add_column(&mut self, name: &Name) -> Option<Def> {
+        let has_evaluation = self.modules[PROGRAM].file.items.iter().any(|item| matches!(item.kind, ItemKind::Eval(_)));
+        let task = self.task.as_mut()?;
+        task.added_columns.push(name.text.clone());
+
+        for item in &mut Rc::make_mut(&mut self.modules[task.module].file).items {
+            if let ItemKind::Data(data) = &mut item.kind
+                && (data.name.text == task.rows.name.text || has_evaluation)
+            {
+                let span = data.name.span;
+                let ty = ast::Type { span, kind: ast::TypeKind::Name("text".into()), axes: None };
+                data.columns.push(ast::Column { name: Name { text: name.text.clone(), span }, ty, from: None });
+            }
+        }
+        Some(Def::FromTask)
     }
 
     fn first_data(&self, module: usize) -> Option<&ast::Data> {

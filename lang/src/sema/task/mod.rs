@@ -7,14 +7,15 @@ mod link;
 mod prompt;
 mod score;
 pub(crate) mod score_list;
+mod unused;
 
 use std::rc::Rc;
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, ItemKind, Name};
-use crate::graph::{DataId, ModelId, ModelKind};
+use crate::graph::{Const, DataId, ModelId, ModelKind};
 use crate::source::{FileId, Span};
 
-use super::{Def, Env, LocalKind, PROGRAM, Sema, Val};
+use super::{Def, Env, LocalKind, PROGRAM, Prompt, Sema, Val};
 
 /// The name of a task's held-out rows.
 const HELD: &str = "held";
@@ -31,6 +32,8 @@ pub(crate) struct Task {
     pub rows: ast::Data,
     /// The name under which the program imports the training rows.
     pub imported_rows: Option<String>,
+    /// The columns that the task lacks, and that the program imports from the rows which replace the task's.
+    pub added_columns: Vec<String>,
     pub scoring: score::Scoring,
 }
 
@@ -66,13 +69,28 @@ impl Sema<'_> {
     pub(crate) fn task_value(&mut self, name: &str, span: Span) -> Option<Val> {
         let task = self.task.as_ref()?;
         let declared = task.rows.name.span;
-        if let Some(Def::Fn { module, item }) = self.item(name, task.module) {
-            return self.inline_with((module, item), &Name { text: name.into(), span }, &[]);
-        }
-        // The column is looked up from a span in the task's file, since it is in scope only there.
-        match self.column(name, declared) {
-            Some(column) => Some(Val::Expr(column)),
-            None => self.missing_from_task(&Name { text: name.into(), span }),
+        let is_added = task.added_columns.iter().any(|added| added == name);
+        let callee = Name { text: name.into(), span };
+        let has_agent = self.graph.rewards.iter().any(|env| env.options.agent.is_some());
+
+        let val = match self.function_of(task.module, name) {
+            Some(function) => self.inline_with(function, &callee, &[])?,
+            // The column is looked up from a span in the task's file, since it is in scope only there.
+            None => Val::Expr(match self.column(name, declared) {
+                Some(column) => column,
+                // An agent writes its own prompts, so this one only carries the sampling options.
+                None if name == "prompt" && has_agent => self.constant(&Const::Text(String::new()), span),
+                None => return self.missing_from_task(&callee),
+            }),
+        };
+
+        match self.as_task_value(name, val) {
+            // A further prompt in the user's file is read like the first.
+            Val::Prompt(further) if is_added => {
+                let first = self.task_value("prompt", span)?;
+                Some(Val::Prompt(Prompt { is_chat: self.require_prompt(first, span)?.is_chat, ..further }))
+            }
+            val => Some(val),
         }
     }
 

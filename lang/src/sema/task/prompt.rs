@@ -1,61 +1,87 @@
 //! The task's `prompt`, with what the settings and the task add to it: a system message, sampling options and a row filter.
 
-use crate::ast::{Arg, BinaryOp, Expr, ExprKind, Name};
+use crate::ast::{Arg, BinaryOp, Name};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Const, Elem, ExprRef, TextOp, TextPrompts};
-use crate::sema::options::{add_missing, labelled};
-use crate::sema::{Batch, Def, Env, Sema, Val};
+use crate::graph::{Const, Elem, ExprRef, Op, TextOp, TextPrompts};
+use crate::sema::options::add_missing;
+use crate::sema::{Batch, Def, Env, Prompt, PromptOrigin, Sema, Val};
 use crate::source::Span;
 
 impl Sema<'_> {
-    /// Returns the name in `argument` if it refers to a prompt of the task: `prompt`, or an imported name that ends in
-    /// `_prompt`.
-    pub(crate) fn task_prompt_name<'e>(&self, argument: &'e Expr, env: &mut Env) -> Option<&'e str> {
-        let ExprKind::Name(name) = &argument.kind else { return None };
-        let is_imported = matches!(self.item(name, env.module), Some(Def::FromTask));
-        let is_prompt = if name == "prompt" {
-            is_imported || self.is_task_module(env.module)
-        } else {
-            is_imported && name.ends_with("_prompt")
+    /// The value of a task's function or column. Those named `prompt` or `…_prompt` are its prompts.
+    pub(crate) fn as_task_value(&self, name: &str, val: Val) -> Val {
+        let Some(prompt) = self.as_prompt(&val).filter(|_| name == "prompt" || name.ends_with("_prompt")) else {
+            return val;
         };
-        (is_prompt && env.find(name).is_none()).then_some(name)
+        // Under `trl: plain`, a column of chats wraps plain texts.
+        let is_plain =
+            matches!(val, Val::Expr(_)) && self.datasets().any(|data| data.options.trl == Some(TextPrompts::Plain));
+        Val::Prompt(Prompt {
+            origin: PromptOrigin::Task,
+            is_chat: prompt.is_chat && !is_plain,
+            sets_thinking: false,
+            ..prompt
+        })
     }
 
-    /// Lowers a prompt of the task. A chat prompt also gets the settings `system` and `thinking`; plain text is
-    /// returned as it is.
-    pub(crate) fn task_prompt(&mut self, name: &str, span: Span) -> Option<Val> {
-        let is_plain = self.datasets().any(|data| data.options.trl == Some(TextPrompts::Plain));
-        let mut chat = match self.task_value(name, span)? {
-            Val::Prompt(chat) => chat,
-            Val::Expr(chat) if self.elem(chat) == Elem::Chat && !is_plain => chat,
-            text => return Some(text),
-        };
+    /// The value of an unqualified column.
+    pub(crate) fn column_in_scope(&self, name: &str, column: ExprRef, env: &Env) -> Val {
+        if !self.is_task_module(env.module) {
+            return Val::Expr(column);
+        }
+        let has_function =
+            self.function_of(env.module, name).is_some_and(|function| !self.inline_stack.contains(&function));
+        match self.as_task_value(name, Val::Expr(column)) {
+            Val::Prompt(prompt) if has_function && name == "prompt" => {
+                Val::Prompt(Prompt { origin: PromptOrigin::TaskColumn, ..prompt })
+            }
+            val => val,
+        }
+    }
+
+    /// A prompt as a model reads it, with the settings that it carries. The flag says whether it is a chat.
+    pub(crate) fn model_input(&mut self, mut prompt: Prompt, span: Span) -> Option<(ExprRef, bool)> {
+        if prompt.origin == PromptOrigin::TaskColumn {
+            let val = self.task_value("prompt", span)?;
+            prompt = self.require_prompt(val, span)?;
+        }
+        let mut content = prompt.content;
+        let is_chat = prompt.is_chat || self.elem(content) == Elem::Chat;
+        if prompt.is_of_task() && !is_chat {
+            self.warn_of_plain_column();
+        }
+        if !prompt.is_of_task() || !prompt.is_chat {
+            return Some((content, is_chat));
+        }
 
         let system = self.text_setting("system")?;
-        if !system.is_empty() {
+        if !system.is_empty() && !self.has_system_message(content, &system) {
             let system = self.constant(&Const::Text(system), span);
-            chat = self.binary_text_op(TextOp::System, [(system, span), (chat, span)], span)?;
+            content = self.binary_text_op(TextOp::System, [(system, span), (content, span)], span)?;
         }
-
-        let thinking = self.text_setting("thinking")?;
-        if thinking != "auto" {
-            let option = serde_json::json!({ "enable_thinking": thinking == "true" }).to_string();
-            let option = self.constant(&Const::Text(option), span);
-            chat = self.chat_operation(TextOp::Options, vec![chat, option], span);
+        if !prompt.sets_thinking {
+            content = self.with_thinking(content, span)?;
         }
-        Some(Val::Prompt(chat))
+        Some((content, true))
     }
 
-    /// Completes the arguments of a `generate` that samples from the task's prompt. Options that the call lacks are
-    /// taken from the task's `sampling()`, and then from that of `std.task`. Other calls keep their arguments.
-    pub(crate) fn with_task_sampling(&mut self, args: &[Arg], env: &mut Env) -> Vec<Arg> {
-        let mut args = args.to_vec();
-        let prompt = args.iter().position(|arg| self.task_prompt_name(&arg.value, env).is_some());
-        let (Some(prompt), Some(task)) = (prompt, &self.task) else { return args };
+    /// Applies the setting `thinking`.
+    pub(crate) fn with_thinking(&mut self, content: ExprRef, span: Span) -> Option<ExprRef> {
+        let thinking = self.text_setting("thinking")?;
+        if thinking == "auto" {
+            return Some(content);
+        }
+        let option = serde_json::json!({ "enable_thinking": thinking == "true" }).to_string();
+        let option = self.constant(&Const::Text(option), span);
+        Some(self.chat_operation(TextOp::Options, vec![content, option], span))
+    }
 
+    /// Completes the arguments of a `generate` on a prompt of the task: from the task's `sampling()`, then from the settings.
+    pub(crate) fn add_task_sampling(&mut self, args: &mut Vec<Arg>) {
+        let Some(task) = &self.task else { return };
         for module in [task.module, task.defaults] {
             match (self.shared_record("sampling", module), self.item_at("sampling", module)) {
-                (Some(options), _) => add_missing(&mut args, options),
+                (Some(options), _) => add_missing(args, options),
                 (None, Some((Def::Fn { .. }, span))) => self.report(
                     Diagnostic::error(Code::WrongType, span, "`sampling` must be a record of options for `generate`")
                         .help("as in `fn sampling() = { with: game(words) }`"),
@@ -63,12 +89,30 @@ impl Sema<'_> {
                 _ => {}
             }
         }
+        add_missing(args, self.sampling_options());
+    }
 
-        // An agent writes its own prompts.
-        if labelled(&args, "with").is_some_and(|with| self.is_agent(&args[with].value) == Some(true)) {
-            args.remove(prompt);
+    /// Whether a prompt has this system message already, as after `chat(prompt, system: system)`.
+    fn has_system_message(&self, content: ExprRef, message: &str) -> bool {
+        let expr = self.graph.expr(content);
+        match expr.op {
+            Op::OnText(TextOp::System) => {
+                matches!(&self.graph.expr(expr.args[0]).op, Op::Text(text) if text == message)
+            }
+            Op::OnText(TextOp::Options | TextOp::Concat) => {
+                expr.args.iter().any(|arg| self.elem(*arg) == Elem::Chat && self.has_system_message(*arg, message))
+            }
+            _ => false,
         }
-        args
+    }
+
+    /// M131 if a task's prompt is a bare column of text, since `prompts=` would read the same file in another way.
+    fn warn_of_plain_column(&mut self) -> Option<()> {
+        let task = self.task.as_ref().filter(|task| self.function_of(task.module, "prompt").is_none())?;
+        let span = task.rows.columns.iter().find(|column| column.name.text == "prompt")?.name.span;
+        let message = "this column is continued as plain text; with `prompts=`, it would go through the chat template";
+        let help = "add `fn prompt() = chat(prompt)` to the task for the template, or `fn prompt() = prompt` to keep plain text";
+        self.fail(Diagnostic::warning(Code::TemplateMismatch, span, message).help(help))
     }
 
     /// Combines the `where` that is `written` on the `step` line with the conditions of the settings `prompt_limit` and
@@ -94,11 +138,7 @@ impl Sema<'_> {
     /// The row condition of `prompt_limit`; `None` if that is off.
     fn prompt_length_filter(&mut self, span: Span) -> Option<ExprRef> {
         let limit = self.setting_value("prompt_limit").filter(|limit| *limit != Const::Int(0))?;
-        let prompt = match self.task_prompt("prompt", span)? {
-            Val::Prompt(chat) if self.elem(chat) == Elem::Chat => Val::Expr(chat),
-            prompt => prompt,
-        };
-
+        let prompt = self.task_value("prompt", span)?;
         let (args, mut env) = self.as_arguments(&[prompt], span);
         let tokens = self.token_count(span, &Name { text: "tokens".into(), span }, &args, &mut env)?;
         let limit = self.constant(&limit, span);

@@ -6,7 +6,8 @@
 use crate::ast::{self, Arg, BinaryOp, ItemKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{
-    Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId, RolloutId, Scope, Type,
+    Builtin, Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId, RolloutId,
+    Scope, Type,
 };
 use crate::sema::args::{label, required};
 use crate::sema::{Def, Env, PROGRAM, Sema, Val};
@@ -61,6 +62,8 @@ impl Sema<'_> {
         match &self.task {
             // An imported column such as `answer` hides no built-in.
             Some(task) if is_imported => self.item(&callee.text, task.module),
+            // Nor does the setting `stop`.
+            _ if matches!(item, Some(Def::Setting)) && Builtin::named(&callee.text).is_some() => None,
             _ => item,
         }
     }
@@ -241,7 +244,7 @@ impl Sema<'_> {
         let mut values = vec![Val::Expr(self.scored_member(rollout, "text", span)?)];
         for (name, _) in self.graph.rewards[reward.0 as usize].params.clone().iter().skip(1) {
             values.push(match self.task_value(name, span)? {
-                Val::Prompt(chat) => Val::Expr(chat),
+                Val::Prompt(prompt) if !prompt.is_of_task() => Val::Expr(prompt.content),
                 value => value,
             });
         }

@@ -108,6 +108,8 @@ fn grammar_highlights_every_builtin() {
                 expect(&format!("  x = {name} + 1"), name, "variable.language");
             }
             Chapter::Statement => expect(KEYWORDS, name, "keyword."),
+            // Without a task these are ordinary names.
+            Chapter::Task => {}
         }
     }
 }

@@ -252,7 +252,7 @@ fn params_of_files(run: &Run) -> Result<Vec<String>> {
     let (name, given) = words::program_name(&run.words)?;
     let params = words::params(&given, &run.params)?;
     let mut overrides = match Program::open(name) {
-        Ok(program) => params.apply(program)?.params,
+        Ok(program) => params.apply(program)?.command_params(),
         // The program may exist only in the container.
         Err(_) => params.overrides()?,
     };

@@ -5,22 +5,11 @@ use rlhf_driver::shell::quoted;
 use rlhf_driver::{Result, program};
 use rlhf_lang::compile::{Compiled, Replaceable};
 use rlhf_lang::graph::{Const, Param};
+use rlhf_lang::settings::Setting;
 use serde_json::{Map, json};
 
 use crate::args::{Cli, Run};
 use crate::{command, output};
-
-/// The shared settings by subject.
-const GROUPS: [(&str, &[&str]); 5] = [
-    ("Model", &["base", "lora", "bits", "template", "image_tokens"]),
-    ("Training", &["steps", "epochs", "batch", "lr", "hidden_size", "passes", "beta"]),
-    (
-        "Prompts and responses",
-        &["group", "limit", "temperature", "system", "thinking", "form", "prompt_limit", "skip_long"],
-    ),
-    ("Reward", &["weights", "judge_model", "judge_url", "rubric"]),
-    ("Evaluation", &["eval_every", "held_rows"]),
-];
 
 /// Prints the params and sources of the program, if one is named, and the flags of every run; with `--json`, only the sources.
 pub fn print(args: &Run) -> Result<u8> {
@@ -90,15 +79,15 @@ fn grouped_params(compiled: &Compiled) -> String {
         return params("Params", &declared);
     }
 
-    let is_shared = |param: &Param| GROUPS.iter().any(|(_, names)| names.contains(&&*param.name));
-    let others = declared.iter().copied().filter(|param| !is_shared(param));
+    let others = declared.iter().copied().filter(|param| Setting::named(&param.name).is_none());
     let (task_params, program_params): (Vec<_>, Vec<_>) =
         others.partition(|param| Some(param.span.file) == compiled.task);
 
     let mut text = params("Params", &program_params) + &params("Task", &task_params);
-    for (title, names) in GROUPS {
-        let members = names.iter().filter_map(|name| declared.iter().copied().find(|param| param.name == *name));
-        text += &params(title, &Vec::from_iter(members));
+    for group in Setting::all().chunk_by(|a, b| a.group == b.group) {
+        let members =
+            group.iter().filter_map(|setting| declared.iter().copied().find(|param| param.name == setting.name));
+        text += &params(&group[0].group, &Vec::from_iter(members));
     }
     text
 }
@@ -121,6 +110,7 @@ fn params(title: &str, params: &[&Param]) -> String {
         match &param.default {
             Some(default) if param.overridden && is_literal(default) => text += &format!(" = {default}"),
             Some(_) if param.overridden => {}
+            Some(_) if param.ty == "text[]" => text += &format!(" = {}", program::given(&param.value)),
             Some(_) => text += &format!(" = {}", literal(&param.value)),
             None => text += "  (required)",
         }
@@ -129,7 +119,13 @@ fn params(title: &str, params: &[&Param]) -> String {
         }
         text += "\n";
 
-        for line in param.doc.trim().lines() {
+        // The warning for a setting without an effect says what it needs.
+        for line in param
+            .doc
+            .trim()
+            .lines()
+            .filter(|line| Setting::named(&param.name).is_none() || !line.trim().starts_with("Needs "))
+        {
             text += &format!("  {:width$}    {}\n", "", line.trim());
         }
     }

@@ -1,0 +1,67 @@
+//! Defaults of the shipped programs that suit their example rows, and not a user's own.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_base::files;
+use rlhf_lang::compile::Compiled;
+use rlhf_lang::diag::{Code, Diagnostic};
+use rlhf_lang::graph::{Const, Graph, NO_DATA, Reward, RewardSource, Scope};
+
+use crate::program::{self, Overrides};
+
+/// Returns `none` for each set of example rows, if the training data is replaced: they cannot evaluate such a run.
+pub fn disabled_rows(graph: &Graph, folder: &Path) -> Overrides {
+    let trained = Vec::from_iter(graph.loads(Scope::Step).map(|(data, ..)| &graph.data[data.0 as usize]));
+    if !trained.iter().any(|data| is_replaced(graph, &data.name)) {
+        return vec![];
+    }
+    let others = graph.data.iter().filter(|data| !trained.contains(data) && !is_replaced(graph, &data.name));
+    others.filter(|data| is_example(folder, &data.path)).map(|data| (data.name.clone(), NO_DATA.into())).collect()
+}
+
+/// Warns (D313) if the user's prompts are scored by the example rows' reward, because the run names no other.
+pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
+    let is_example =
+        |reward: &&Reward| matches!(&reward.source, RewardSource::Python { file, .. } if file == "envs/last_number.py");
+    let reward = graph.rewards.iter().find(is_example)?;
+    if !is_replaced(graph, "prompts") || is_replaced(graph, "score") {
+        return None;
+    }
+
+    let message = "without `score=`, a response is right if its last number is that of the column `answer`";
+    let help = "name a reward, as in `score=reward.py:score`; `score=task` keeps this one";
+    Some(Diagnostic::warning(Code::RewardNeverPositive, reward.span, message).help(help))
+}
+
+/// Warns (L019) if naming a reward has changed the default of `base` from a local model, as it does in `ppo`.
+pub fn changed_base(
+    compiled: &Compiled,
+    folder: &Path,
+    without_overrides: impl Fn() -> Compiled,
+) -> Option<Diagnostic> {
+    let base = |compiled: &Compiled| compiled.params.iter().find(|param| param.name == "base").cloned();
+    let current = base(compiled).filter(|base| {
+        !base.overridden && base.default.as_ref().is_some_and(|default| default.contains("replaced("))
+    })?;
+    let cause = compiled.overrides.iter().find(|given| ["score", "task"].contains(&&*given.name))?;
+    let Const::Text(earlier) = base(&without_overrides()).filter(|base| base.value != current.value)?.value else {
+        return None;
+    };
+    files::find(folder, &earlier)?;
+
+    let model = program::given(&current.value);
+    let message = format!("with `{}=`, this run trains `{model}` and not `{earlier}`", cause.name);
+    let help = format!("say which one you mean: `base={earlier}` or `base={model}`");
+    Some(Diagnostic::warning(Code::AmbiguousInput, cause.span, message).help(help))
+}
+
+fn is_replaced(graph: &Graph, name: &str) -> bool {
+    graph.params.iter().any(|param| param.name == name && param.source().is_some())
+}
+
+/// Whether `path` names a shipped data file, and the user has no file of that name with other contents.
+fn is_example(folder: &Path, path: &str) -> bool {
+    let Some((_, rows)) = rlhf_shipped::data().iter().find(|(name, _)| *name == path) else { return false };
+    let is_same = |file: PathBuf| program::read(&file).is_ok_and(|bytes| bytes == rows.as_bytes());
+    files::find(folder, path).is_none_or(is_same)
+}

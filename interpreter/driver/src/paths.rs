@@ -1,0 +1,312 @@
+//! Resolves the paths of a program's inputs.
+//!
+//! A relative path is looked up in the folder of its *origin*: the working directory for a command, or the folder of the
+//! params file, the task or the program in which it is written. The working directory and the program's folder follow.
+//!
+//! Later stages read every path as the program's own, with [`files::find`]. So a path is made absolute here unless
+//! that finds the same file.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_base::{disk, files};
+use rlhf_lang::compile::{Compiled, ScoreEntry};
+use rlhf_lang::diag::{Code, Diagnostic};
+use rlhf_lang::graph::{Const, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths};
+use rlhf_lang::settings::Setting;
+use rlhf_lang::source::{FileId, Span};
+use rlhf_lang::syntax::{ast, parse};
+use rlhf_workers::process::UserCode;
+
+use crate::program::Overrides;
+use crate::python_objects::split_stored;
+use crate::run_dir::saved_model::{SavedModel, is_model};
+use crate::{Program, shipped_data};
+
+/// The form of a value that holds paths.
+#[derive(Clone, Copy, PartialEq)]
+enum PathKind {
+    /// Files and globs with commas between them, `DIRECTORY:SPLIT` or `WORKBOOK:SHEET`.
+    Rows,
+    /// A Python file or module, which `:NAME` may follow.
+    Code,
+    /// A model's directory, or a run that has saved one.
+    Model,
+    /// The list of `score=`.
+    Scores,
+    Task,
+    File,
+}
+
+/// Resolves the paths of one compilation.
+pub struct PathResolver<'p> {
+    program: &'p Program,
+    /// Warnings, each with the name of the override that it is about.
+    ambiguities: Vec<(String, Diagnostic)>,
+}
+
+impl<'p> PathResolver<'p> {
+    pub fn new(program: &'p Program) -> Self {
+        PathResolver { program, ambiguities: vec![] }
+    }
+
+    /// Resolves `task=FILE`, without which the types of the other overrides are unknown.
+    pub fn resolve_task(&mut self, overrides: &mut Overrides) {
+        let is_file = |value: &str| value.ends_with(".rlhf") || value.contains('/');
+        if let Some((name, value)) = overrides.iter_mut().find(|(name, value)| name == "task" && is_file(value))
+            && declared_param(&parse(FileId(0), &self.program.text).0, name).is_none()
+        {
+            *value = self.resolve(name, PathKind::Task, value, &self.program.origin_folder(name));
+        }
+    }
+
+    /// Resolves the other overrides, and adds one for each path that the task gives a param. A run stores these, and so
+    /// resumes with the same files.
+    pub fn resolve_params(&mut self, compiled: &mut Compiled, overrides: &mut Overrides) {
+        for param in compiled.params.clone() {
+            let Const::Text(written) = &param.value else { continue };
+            let origin = match param.ty.as_str() {
+                _ if param.overridden => Some(self.program.origin_folder(&param.name)),
+                "path" | "checkpoint" if has_default_of_task(compiled, &param) => self.task_folder(compiled),
+                _ => None,
+            };
+            let Some(origin) = origin else { continue };
+            let Some(kind) = path_kind(compiled, &param, written) else {
+                self.warn_of_file_as_text(&param, written, &origin);
+                continue;
+            };
+
+            let resolved = self.resolve(&param.name, kind, written, &origin);
+            if resolved != *written {
+                overrides.retain(|(name, _)| *name != param.name);
+                overrides.push((param.name, resolved));
+            }
+        }
+    }
+
+    /// Resolves the paths that are written in the task, and the runs that stand for models. Adds all warnings.
+    pub fn finish(mut self, compiled: &mut Compiled) {
+        for (name, warning) in std::mem::take(&mut self.ambiguities) {
+            let given = compiled.overrides.iter().find(|given| given.name == name);
+            compiled.diagnostics.extend(given.map(|given| warning.label(given.span, "")));
+        }
+
+        let task_folder = self.task_folder(compiled);
+        let Some(graph) = &mut compiled.graph else { return };
+        let given = Vec::from_iter(
+            compiled.overrides.iter().flat_map(|given| given.value.split([',', ':']).chain([&*given.value])),
+        );
+        for (kind, path, span) in graph_paths(graph) {
+            if let Some(folder) =
+                task_folder.as_ref().filter(|_| Some(span.file) == compiled.task && !given.contains(&path.as_str()))
+            {
+                *path = self.resolve("", kind, path, folder);
+            } else if kind == PathKind::Model {
+                *path = self.model_of_run(path);
+            }
+        }
+    }
+
+    /// Returns the value of the override `name` with each of its paths resolved.
+    fn resolve(&mut self, name: &str, kind: PathKind, value: &str, origin: &Path) -> String {
+        let entries = match kind {
+            PathKind::Rows if value == NO_DATA || value.parse::<f64>().is_ok() => return value.into(),
+            PathKind::Rows => Vec::from_iter(listed_paths(value).into_iter().map(|path| (kind, path.to_string()))),
+            PathKind::Scores => score_entries(value),
+            _ => vec![(kind, value.into())],
+        };
+
+        let resolved = entries.into_iter().map(|(entry_kind, entry)| {
+            let (path, suffix) = split_suffix(entry_kind, &entry);
+            let located =
+                self.locate(name, entry_kind, path, origin).map_or(path.into(), |file| file.display().to_string());
+            let entry = if entry_kind == PathKind::Model { self.model_of_run(&located) } else { located + suffix };
+            if kind == PathKind::Scores { entry.replace(',', "\\,") } else { entry }
+        });
+        Vec::from_iter(resolved).join(",")
+    }
+
+    /// Returns the absolute form of one path, or `None` if it can stay as it is written.
+    fn locate(&mut self, name: &str, kind: PathKind, path: &str, origin: &Path) -> Option<PathBuf> {
+        if kind == PathKind::Scores || path.is_empty() || path.contains("://") || split_stored(path).is_some() {
+            return None;
+        }
+        let working_dir = Path::new(".");
+        let [at_origin, in_working_dir, beside_program] =
+            [origin, working_dir, &self.program.folder].map(|folder| find_in(folder, kind, path));
+
+        let Some(chosen) = at_origin.or(in_working_dir.clone()) else {
+            // A file that the user lacks must not be found among the examples of a shipped program.
+            let is_example = kind == PathKind::Rows && beside_program.is_some();
+            let is_missing = self.program.is_shipped() && (is_example || kind == PathKind::Task);
+            let is_missing_from_task = name.is_empty() && DataFormat::of_file(path).is_some();
+            return (is_missing || is_missing_from_task)
+                .then(|| std::path::absolute(files::within(origin, path)).ok())?;
+        };
+
+        let is_other = |file: &PathBuf| !is_same_file(file, &chosen);
+        let users_other = beside_program.clone().filter(|_| !self.program.is_shipped());
+        if let Some(other) = [in_working_dir.clone(), users_other].into_iter().flatten().find(is_other) {
+            let message =
+                format!("`{path}` could be `{}` or `{}`; the run reads the first", chosen.display(), other.display());
+            self.warn(name, message, "an absolute path says which one you mean".into());
+            return Some(chosen);
+        }
+
+        // A run records where its models and templates are, but looks its rows and its code up again when it resumes.
+        let found_later = match kind {
+            PathKind::Model | PathKind::File => beside_program.or(in_working_dir),
+            PathKind::Task if in_working_dir.is_some() && !path.starts_with(['/', '~']) => None,
+            _ => beside_program,
+        };
+        found_later.as_ref().is_none_or(is_other).then_some(chosen)
+    }
+
+    /// Completes the path of a run, or of a kept checkpoint, by its trained model: `runs/reward/judge` for `runs/reward`.
+    fn model_of_run(&self, path: &str) -> String {
+        let run = files::find(&self.program.folder, path).filter(|dir| !path.is_empty() && !is_model(dir));
+        let model = run.and_then(|run| Some(Path::new(path).join(SavedModel::find(&run).ok()?.name.file_name()?)));
+        model.map_or(path.into(), |model| model.display().to_string())
+    }
+
+    /// The folder of the task, unless the program finds the task's files by itself.
+    fn task_folder(&self, compiled: &Compiled) -> Option<PathBuf> {
+        let folder = &self.program.folder;
+        let source = compiled.sources.get(compiled.task.filter(|task| *task != compiled.file.id)?);
+        let task_folder = match rlhf_stdlib::declarations(&source.name) {
+            // A shipped task, whose files may have to be unpacked.
+            Some(_) if shipped_data::is_complete(&source.text, folder) => return None,
+            Some(_) => shipped_data::folder(&source.text),
+            // A task that Python gives as text has no folder of its own.
+            None if split_stored(&source.name).is_some() => ".".into(),
+            None => disk::parent(&files::within(folder, &source.name)),
+        };
+        task_folder.canonicalize().ok().filter(|task_folder| !is_same_file(task_folder, folder))
+    }
+
+    /// Warns if a setting that takes text, such as `system`, is given the name of a file.
+    fn warn_of_file_as_text(&mut self, Param { name, ty, .. }: &Param, text: &str, origin: &Path) {
+        if ty == "text" && files::within(origin, text).is_file() && Setting::named(name).is_some() {
+            let help = format!("for the file's contents, write `{name}=\"$(cat {})\"`", crate::shell::quoted(text));
+            self.warn(name, format!("`{name}` is the text `{text}`, and not the contents of that file"), help);
+        }
+    }
+
+    fn warn(&mut self, name: &str, message: String, help: String) {
+        let warning = crate::error::as_warning(Diagnostic::bare(Code::AmbiguousInput, message).help(help));
+        self.ambiguities.push((name.into(), warning));
+    }
+}
+
+/// Whether two values of an override name the same files for a program in `folder`, however they spell them.
+pub fn name_same_files(first: &str, second: &str, folder: &Path) -> bool {
+    let parts = |value: &str| {
+        let file = |part: &str| {
+            find_in(folder, PathKind::Rows, part)
+                .filter(|_| !part.is_empty())
+                .map(|file| file.canonicalize().unwrap_or(file))
+        };
+        Vec::from_iter(value.split([',', ':']).map(|part| file(part).ok_or(part.to_string())))
+    };
+    parts(first) == parts(second)
+}
+
+/// The default that the task declares for a param.
+pub fn task_default(compiled: &Compiled, name: &str) -> Option<Span> {
+    let task = compiled.libraries.iter().find(|library| Some(library.id) == compiled.task)?;
+    Some(declared_param(task, name)?.default.as_ref()?.span)
+}
+
+/// The kind of paths that a param holds: by its type, or else by the place in which the graph has its value.
+fn path_kind(compiled: &mut Compiled, param: &Param, value: &str) -> Option<PathKind> {
+    Some(match param.ty.as_str() {
+        "data" => PathKind::Rows,
+        "reward" if compiled.task.is_some() && param.name == "score" => PathKind::Scores,
+        "reward" | "env" => PathKind::Code,
+        "checkpoint" => PathKind::Model,
+        "path" => PathKind::File,
+        "task" | "secret" => return None,
+        _ => match graph_paths(compiled.graph.as_mut()?)
+            .into_iter()
+            .find(|(kind, path, _)| **path == split_suffix(*kind, value).0)?
+        {
+            (PathKind::Rows, ..) => PathKind::File,
+            (kind, ..) => kind,
+        },
+    })
+}
+
+/// Every path of a graph, with the place of the item that reads it.
+fn graph_paths(graph: &mut Graph) -> Vec<(PathKind, &mut String, Span)> {
+    let mut paths = Vec::from_iter(graph.data.iter_mut().map(|data| (PathKind::Rows, &mut data.path, data.span)));
+    for reward in &mut graph.rewards {
+        if let RewardSource::Python { file, span, .. } = &mut reward.source {
+            paths.push((PathKind::Code, file, *span));
+        }
+    }
+    for model in &mut graph.models {
+        paths.extend(model.template.as_mut().map(|file| (PathKind::File, file, model.span)));
+        if let ModelKind::Causal { checkpoint, span } | ModelKind::Scalar { checkpoint, span, .. } = &mut model.kind {
+            paths.push((PathKind::Model, checkpoint, *span));
+        }
+    }
+    paths
+}
+
+/// The entries of `score=`. One that names no file keeps the kind of the list.
+fn score_entries(list: &str) -> Vec<(PathKind, String)> {
+    // The path of an existing file may contain commas, and is then not split into entries.
+    let (file, function) = split_suffix(PathKind::Code, list);
+    if !function.contains(',') && Path::new(file).is_file() {
+        return vec![(PathKind::Code, list.into())];
+    }
+
+    let with_kind = |entry: ScoreEntry| match entry {
+        ScoreEntry::Python(function) => (PathKind::Code, function),
+        ScoreEntry::Model(path) => (PathKind::Model, path),
+        other => (PathKind::Scores, other.text().into()),
+    };
+    ScoreEntry::list(list).into_iter().map(with_kind).collect()
+}
+
+/// Splits `FILE:NAME` or `DIRECTORY:SPLIT` before its colon.
+fn split_suffix(kind: PathKind, entry: &str) -> (&str, &str) {
+    let last_part = entry.rfind('/').unwrap_or(0);
+    let colon = match kind {
+        PathKind::Code => entry[last_part..].rfind(':'),
+        PathKind::Rows if DataFormat::of_file(entry).is_none() => entry[last_part..].find(':'),
+        _ => None,
+    };
+    entry.split_at(colon.map_or(entry.len(), |colon| last_part + colon))
+}
+
+/// The absolute form of a path, if `folder` has that file, module or glob.
+fn find_in(folder: &Path, kind: PathKind, path: &str) -> Option<PathBuf> {
+    let file = std::path::absolute(files::within(folder, path)).ok()?;
+    match kind {
+        PathKind::Code if file.is_file() => file.canonicalize().ok(),
+        PathKind::Code if path.ends_with(".py") => None,
+        PathKind::Code => UserCode::local_file(folder, path),
+        _ => (file.exists() || !rlhf_data::glob_files(folder, file.to_str()?).is_empty()).then_some(file),
+    }
+}
+
+/// Whether two paths lead to one file, or two globs lie in one folder.
+fn is_same_file(first: &Path, second: &Path) -> bool {
+    let existing = |path: &Path| path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
+    existing(first) == existing(second)
+}
+
+/// Whether a param has the default that a user's task declares for it.
+fn has_default_of_task(compiled: &Compiled, param: &Param) -> bool {
+    task_default(compiled, &param.name).is_some_and(|span| {
+        let source = compiled.sources.get(span.file);
+        rlhf_stdlib::declarations(&source.name).is_none() && Some(source.slice(span)) == param.default.as_deref()
+    })
+}
+
+fn declared_param<'f>(file: &'f ast::File, name: &str) -> Option<&'f ast::Param> {
+    file.items.iter().find_map(|item| match &item.kind {
+        ast::ItemKind::Param(param) if param.name.text == name => Some(param),
+        _ => None,
+    })
+}
