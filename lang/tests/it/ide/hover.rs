@@ -156,3 +156,28 @@ fn inlay_hints_follow_bindings_and_arguments() {
     let header = Span::new(FileId(0), 0, find(PROGRAM, "model policy", 0) as usize);
     assert!(document.hints(header).is_empty());
 }
+
+#[test]
+fn hover_knows_every_name_of_the_shipped_programs_and_tasks() {
+    let tasks =
+        rlhf_stdlib::tasks().filter_map(|task| Some((task, rlhf_stdlib::declarations(&format!("task.{task}"))?)));
+    // Comments, strings, numbers, the paths of imports and labels hold no names.
+    let token = regex::Regex::new(r#"//.*|r?"(?:[^"\\]|\\.)*"|\d\w*|use \S+|\w+:|(\w+)"#).unwrap();
+    let keywords = [
+        "in", "over", "every", "where", "from", "if", "then", "else", "and", "or", "not", "true", "false", "return",
+        "by",
+    ];
+
+    let mut unknown = std::collections::BTreeSet::new();
+    for (file, text) in rlhf_shipped::algorithms().iter().copied().chain(tasks) {
+        let document = document(text);
+        for name in
+            token.captures_iter(text).filter_map(|token| token.get(1)).filter(|name| !keywords.contains(&name.as_str()))
+        {
+            if document.hover(name.start() as u32).is_none_or(|hover| hover.span.range() != name.range()) {
+                unknown.insert(format!("{} in {file}", name.as_str()));
+            }
+        }
+    }
+    assert!(unknown.is_empty(), "{unknown:?}");
+}

@@ -1,0 +1,205 @@
+//! A setting does what the manual says, or a diagnostic names it.
+
+use rlhf_lang::compile::Compiled;
+use rlhf_lang::diag::Level;
+use rlhf_lang::graph::{AxisId, Base, Graph, Model, NodeKind, Op, Sampling, Schedule, Scope, TextPrompts};
+
+use crate::prompts::texts;
+use crate::tasks::{assert_reports, compiled, graph, setting};
+
+type Effect = fn(&Graph) -> bool;
+
+/// A value for each setting, with its documented effect.
+const EFFECTS: &[(&str, Effect)] = &[
+    ("base=mine", |graph| graph.models[0].kind.checkpoint() == Some("mine")),
+    ("lora=8", |graph| trained(graph).all(|model| model.lora.as_ref().is_some_and(|lora| lora.rank == 8))),
+    ("bits=4", |graph| trained(graph).all(|model| model.lora.as_ref().is_some_and(|lora| lora.base == Base::Nf4))),
+    ("template=t.jinja", |graph| trained(graph).all(|model| model.template.as_deref() == Some("t.jinja"))),
+    ("image_tokens=99", |graph| trained(graph).all(|model| model.image_tokens == Some(99))),
+    ("steps=17", |graph| graph.schedule == Schedule::Iterations(17)),
+    ("epochs=3", |graph| graph.schedule == Schedule::Epochs(3)),
+    ("batch=14", |graph| has_axis(graph, 14)),
+    ("lr=1.23e-6", |graph| has_number(graph, 1.23e-6)),
+    ("hidden_size=8192", |graph| [4e-6, 1e-5, 2e-5, 5e-6].iter().any(|rate| has_number(graph, rate / 8.0))),
+    ("passes=3", |graph| graph.kinds().all(|kind| !matches!(kind, NodeKind::Train(train) if train.epochs != 3))),
+    ("beta=0.037", |graph| has_number(graph, 0.037) || format!("{:?}", graph.states).contains("0.037")),
+    ("group=5", |graph| has_axis(graph, 5)),
+    ("limit=77", |graph| has_axis(graph, 77)),
+    ("temperature=0.6", |graph| samples_with(graph, |sampling| sampling.temperature == 0.6)),
+    ("top_p=0.8", |graph| samples_with(graph, |sampling| sampling.top_p == Some(0.8))),
+    ("top_k=7", |graph| samples_with(graph, |sampling| sampling.top_k == Some(7))),
+    ("renormalize=true", |graph| samples_with(graph, |sampling| sampling.scored_truncation().is_some())),
+    (r#"stop=["a", "b"]"#, |graph| all_of_some(samplings(graph).map(|(_, sampling)| sampling.stop == ["a", "b"]))),
+    ("system=MARK", |graph| all_prompts_have(graph, "MARK")),
+    ("thinking=false", |graph| all_prompts_have(graph, r#"{"enable_thinking":false}"#)),
+    ("form=plain", |graph| graph.data.iter().all(|data| data.options.trl == Some(TextPrompts::Plain))),
+    ("prompt_limit=55", |graph| has_row_filter(graph) && has_number(graph, 55.0)),
+    ("skip_long=true", |graph| has_row_filter(graph) && (has_number(graph, 1024.0) || has_number(graph, 77.0))),
+    ("score=b.py:f", |graph| rewards_mention(graph, "b.py")),
+    ("score=llm_judge", |graph| rewards_mention(graph, "Score: N")),
+    ("weights=0.31", |graph| has_number(graph, 0.31)),
+    ("judge_model=JUDGE", |graph| rewards_mention(graph, "JUDGE")),
+    ("judge_url=http://localhost:1/v2", |graph| rewards_mention(graph, "/v2")),
+    ("rubric=RUBRIC", |graph| rewards_mention(graph, "RUBRIC")),
+    ("held=0.1", |graph| !graph.evals.is_empty() && graph.data.iter().all(|data| data.options.part.is_some())),
+    ("held=none", |graph| graph.evals.is_empty()),
+    ("eval_every=7", |graph| all_of_some(graph.evals.iter().map(|eval| eval.every == 7))),
+    ("held_rows=13", |graph| has_axis(graph, 13)),
+];
+
+fn trained(graph: &Graph) -> impl Iterator<Item = &Model> {
+    graph.models.iter().filter(|model| model.optim.is_some())
+}
+
+fn has_axis(graph: &Graph, size: usize) -> bool {
+    (0..graph.axes.len()).any(|axis| graph.most(AxisId(axis as u32)) == Some(size))
+}
+
+fn has_number(graph: &Graph, number: f64) -> bool {
+    graph.exprs.iter().any(|expr| expr.op == Op::Number(number))
+}
+
+fn has_row_filter(graph: &Graph) -> bool {
+    graph.kinds().any(|kind| matches!(kind, NodeKind::Load { filter: Some(_), .. }))
+}
+
+fn rewards_mention(graph: &Graph, text: &str) -> bool {
+    format!("{:?}", graph.rewards).contains(text)
+}
+
+fn all_of_some(results: impl Iterator<Item = bool>) -> bool {
+    results.min() == Some(true)
+}
+
+fn samplings(graph: &Graph) -> impl Iterator<Item = (Scope, &Sampling)> {
+    graph.dag.order().map(|id| graph.dag.node(id)).filter_map(|node| match &node.kind {
+        NodeKind::Generate { sampling, .. } => Some((node.scope, sampling)),
+        _ => None,
+    })
+}
+
+fn samples_with(graph: &Graph, holds: fn(&Sampling) -> bool) -> bool {
+    all_of_some(samplings(graph).filter(|(scope, _)| *scope == Scope::Step).map(|(_, sampling)| holds(sampling)))
+}
+
+fn all_prompts_have(graph: &Graph, text: &str) -> bool {
+    all_of_some(graph.kinds().filter_map(|kind| match kind {
+        NodeKind::Generate { prompt, .. } | NodeKind::Answer { prompt, .. } => {
+            Some(texts(graph, *prompt).contains(&text))
+        }
+        _ => None,
+    }))
+}
+
+fn name_of(word: &str) -> &str {
+    word.split_once('=').expect("it is an override").0
+}
+
+/// Whether a warning or an error points at this override.
+fn is_named(compiled: &Compiled, word: &str) -> bool {
+    let given = compiled.overrides.iter().find(|given| given.name == name_of(word)).expect("it is given");
+    let problems = compiled.diagnostics.iter().filter(|d| d.level != Level::Hint);
+    problems.filter_map(|d| d.span()).any(|span| given.span.contains(span))
+}
+
+/// Checks every `stride`-th pair of settings. Each setting must either have its effect or be named, and not both.
+fn check_pairs(stride: usize) {
+    let judge = ["judge_model=any", "judge_url=http://localhost:1/v1"];
+    let pairs = (0..EFFECTS.len()).flat_map(|second| (0..second).map(move |first| [EFFECTS[first], EFFECTS[second]]));
+    let pairs = Vec::from_iter(pairs.filter(|[first, second]| name_of(first.0) != name_of(second.0)));
+
+    let mut failures = vec![];
+    for (program, inputs) in [
+        ("grpo", &["prompts=mine.csv"][..]),
+        ("ppo", &["prompts=mine.csv"]),
+        ("sft", &["demos=mine.csv", "exact=none"]),
+        ("dpo", &["pairs=mine.csv"]),
+    ] {
+        for pair in pairs.iter().step_by(stride) {
+            let words = pair.map(|(word, _)| word);
+            let required = if words.contains(&"score=llm_judge") { &judge[..] } else { &[] };
+            let compiled = compiled(program, &[inputs, required, &words].concat());
+
+            let is_right = match &compiled.graph {
+                Some(graph) => pair.iter().all(|(word, effect)| effect(graph) != is_named(&compiled, word)),
+                None => words.iter().any(|word| is_named(&compiled, word)),
+            };
+            if !is_right {
+                failures.push(format!("{program} {words:?}"));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn settings_in_pairs_have_their_effect_or_are_named() {
+    check_pairs(7);
+}
+
+#[test]
+fn slow_settings_in_all_pairs_have_their_effect_or_are_named() {
+    check_pairs(1);
+}
+
+fn shipped(name: &str) -> &'static str {
+    rlhf_shipped::algorithms().iter().find(|(other, _)| *other == name).expect("it is shipped").1
+}
+
+#[test]
+fn default_learning_rate_follows_the_model_as_it_is_built() {
+    let written = shipped("sft").replace("causal(base,", "causal(base, lora: { rank: 4 },");
+    assert_eq!(setting(&written, &[], "lr"), 2e-4);
+    assert_eq!(setting("sft", &["policy.lora.rank=8"], "lr"), 2e-4);
+    assert_eq!(setting("gsm8k", &["policy.lora.rank=8"], "lr"), 1e-5);
+
+    assert_reports(&written, &["lora=8"], "L002", "no `lora:` in the program");
+    assert_reports("ppo", &["policy.lora.rank=8"], "L019", "`critic` has no adapter");
+    assert_reports("grpo", &["policy.optim.lr=1e-6", "lr=1e-5"], "L002", "`lr=`");
+}
+
+#[test]
+fn no_effect_is_judged_by_the_graph_and_not_by_the_name() {
+    assert_reports(
+        &shipped("grpo").replace("clip:", "width:").replace("clip)", "width)"),
+        &["width=0.1"],
+        "L002",
+        "passes=2",
+    );
+    for (program, words) in [("dapo", &["low=0.1"][..]), ("dppo", &["passes=1", "delta=0.1"])] {
+        assert_reports(program, words, "L002", name_of(words[words.len() - 1]));
+    }
+
+    let penalty = shipped("rlvr").replace("score(roll)", "score(roll) - high * len(roll, T)");
+    for (program, word) in
+        [(&*penalty, "high=0.5"), ("grpo", "lora=0"), ("grpo", "top_p=1"), ("grpo", "weights=1"), ("ppo", "clip=0.1")]
+    {
+        assert!(!is_named(&compiled(program, &[word]), word), "{word}");
+    }
+}
+
+#[test]
+fn own_param_with_the_name_of_a_sampling_setting_changes_no_sampling() {
+    let program =
+        shipped("grpo").replace("score(roll)", "score(roll) / top_k") + "/// A scale.\nparam top_k: int = 3\n";
+    assert!(samples_with(&graph(&program, &["top_k=5"]), |sampling| sampling.top_k.is_none()));
+
+    let new_default = shipped("grpo").to_string() + "param top_k: int = 3\n";
+    assert!(samples_with(&graph(&new_default, &[]), |sampling| sampling.top_k == Some(3)));
+}
+
+#[test]
+fn none_switches_off_a_setting_that_is_empty_by_default() {
+    let graph = graph("grpo", &["task=gsm8k", "system=none", "template=none", "stop=none"]);
+    assert!(graph.exprs.iter().all(|expr| !matches!(expr.op, Op::Text(_))) && graph.models[0].template.is_none());
+    assert!(samples_with(&graph, |sampling| sampling.stop.is_empty()));
+}
+
+#[test]
+fn released_imports_of_the_settings_keep_working() {
+    let program = shipped("dapo")
+        .replace("steps }", "steps, model_options, with_kl }")
+        .replace("causal(base,", "causal(base, model_options,");
+    let graph = graph(&program, &["lora=8", "beta=0.1"]);
+    assert!(graph.models[0].lora.is_some() && graph.models.len() == 2);
+}
