@@ -12,6 +12,7 @@ mod mutate;
 mod mutations;
 mod prompts;
 mod released;
+mod rewrites;
 mod sema;
 mod settings;
 mod spec;
