@@ -19,11 +19,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .origins(train.loss)
             .into_iter()
             .any(|v| analysis.logps.get(&v).is_some_and(|l| l.model != train.model));
-        // A loss that uses `stop` or reduces over the vocabulary is taken to regularise in its own way.
-        let is_deliberate = analysis
-            .parts(train.loss)
-            .into_iter()
-            .any(|e| matches!(analysis.graph.expr(e).op, Op::Stop | Op::OverVocabulary(..)));
+        // A loss that stops a gradient, or reduces a live value over the vocabulary, is taken to regularise in its own way.
+        let live = analysis.live(train, true);
+        let mut live_parts = analysis.parts(train.loss).into_iter().filter(|e| live[e.0 as usize]);
+        let is_deliberate = live_parts.any(|e| matches!(analysis.graph.expr(e).op, Op::Stop | Op::OverVocabulary(..)));
         if reads_other_model || is_deliberate || analysis.is_clipped(train) {
             continue;
         }
