@@ -256,8 +256,8 @@ impl<'g> Analysis<'g> {
         parts.into_iter().filter_map(value).collect()
     }
 
-    /// The values that a loss is computed from, excluding the conditions that select its rows.
-    fn loss_inputs(&self, loss: ExprRef) -> Vec<ValueId> {
+    /// Whether a loss reads a reward, be it bound to a name or not. A condition that only selects rows does not count.
+    fn reads_reward(&self, loss: ExprRef) -> bool {
         let mut seen = BTreeSet::new();
         let mut values = vec![];
         let mut pending = vec![loss];
@@ -272,7 +272,7 @@ impl<'g> Analysis<'g> {
                 _ => pending.extend(&expr.args),
             }
         }
-        values
+        seen.into_iter().any(|e| self.reads_text(e)) || self.origins_of(values).into_iter().any(|v| self.is_reward(v))
     }
 
     /// Whether a value is a reward: an external one, a score, or a rule over text.
@@ -403,14 +403,11 @@ impl<'g> Analysis<'g> {
     /// The policy-gradient pass of a `train`: live log-probabilities of the model's own samples, in a loss that reads a
     /// reward.
     pub(super) fn policy_pass<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
-        let origins = self.origins_of(self.loss_inputs(train.loss));
-        let reads_reward = origins.into_iter().any(|v| self.is_reward(v));
-
         let scores_own_samples = |pass: &&Forward| {
             let has_logp = pass.outputs.iter().any(|(o, _)| *o == ForwardOutput::Logp);
             has_logp && self.is_sampler(train.model, pass.rollout)
         };
-        if reads_reward { train.forwards.iter().find(scores_own_samples) } else { None }
+        if self.reads_reward(train.loss) { train.forwards.iter().find(scores_own_samples) } else { None }
     }
 
     /// The passes of a policy gradient over stale samples, each with the call that sampled.
