@@ -344,9 +344,21 @@ pub struct Chat {
     /// A run directory, such as runs/grpo-1, a checkpoint directory, or a Hugging Face model id
     #[arg(value_name = "RUN|CHECKPOINT")]
     pub model: String,
-    /// System prompt
+    /// System prompt; an empty text gives none [default: the run's]
     #[arg(long, value_name = "TEXT")]
     pub system: Option<String>,
+    /// Whether the model thinks before it answers; `auto` leaves it to the chat template [default: the run's]
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "true", "false"])]
+    pub thinking: Option<String>,
+    /// Set a variable of the chat template to JSON or a text; an empty value removes the run's. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = assignment)]
+    pub template_option: Vec<(String, String)>,
+    /// Whether a line is a message for the chat template, or plain text to continue [default: the run's]
+    #[arg(long, value_name = "FORM", value_parser = ["chat", "plain"])]
+    pub form: Option<String>,
+    /// End a response at this text; an empty text gives none. May be repeated [default: the run's]
+    #[arg(long, value_name = "TEXT")]
+    pub stop: Vec<String>,
     /// Read each line as a whole conversation, a JSON list of messages, and print each answer as a JSON message
     #[arg(long)]
     pub json: bool,
@@ -369,6 +381,11 @@ pub struct Chat {
 
 fn trackers() -> PossibleValuesParser {
     PossibleValuesParser::new(TRACKERS.into_iter().chain(["none"]))
+}
+
+fn assignment(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("it is not of the form NAME=VALUE")?;
+    Ok((name.into(), value.into()))
 }
 
 fn temperature(text: &str) -> Result<f64, String> {

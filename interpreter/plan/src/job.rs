@@ -377,6 +377,15 @@ pub struct ChatJob {
     pub max_tokens: usize,
     /// Seeds sampling.
     pub seed: u64,
+    /// Variables of the chat template.
+    #[serde(default)]
+    pub template_options: BTreeMap<String, serde_json::Value>,
+    /// Texts that end an answer.
+    #[serde(default)]
+    pub stop: Vec<String>,
+    /// Whether an answer ends before its stop string.
+    #[serde(default)]
+    pub excludes_stop: bool,
 }
 
 /// A request for a bf16 copy of a saved model. The rank answers with [`Event::Saved`].

@@ -55,13 +55,15 @@ struct Chat<'a> {
 }
 
 impl Chat<'_> {
-    /// Streams one answer. Returns whether it ended by EOS.
+    /// Streams one answer. Returns whether it ended by EOS or by a stop string.
     fn answer(&self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
         let Chat { job, tokenizer, model, padding_ids } = self;
         store::expire(0, Default::default);
-        let conversation = rlhf_data::with_images(Conversation::new(messages))?;
+        let conversation =
+            rlhf_data::with_images(Conversation::new(messages))?.add_variables(job.template_options.clone());
+        let is_plain = conversation.plain_text().is_some() || !tokenizer.has_template();
         let prompt = match conversation.messages.last() {
-            Some(last) if !tokenizer.has_template() => tokenizer.prompt(TextOrChatRef::Text(&last.text()))?,
+            Some(last) if is_plain => tokenizer.prompt(TextOrChatRef::Text(&last.text()))?,
             _ => tokenizer.prompt(TextOrChatRef::Chat(&conversation))?,
         };
 
@@ -76,12 +78,14 @@ impl Chat<'_> {
         let sampling = Sampling {
             temperature: job.temperature,
             max_tokens: job.max_tokens.min(positions - length),
+            stop: job.stop.clone(),
             ..Sampling::default()
         };
         let key = SampleKey { seed: job.seed, call: philox::hash("chat"), iteration: turn };
         let request = GenerationRequest { max_rows: 1, ..GenerationRequest::new(&prompts, &[0], 1, &sampling, key) };
         let tokenizer_info = TokenizerInfo { eos: tokenizer.eos(), padding_ids, decode: &|ids| tokenizer.decode(ids) };
 
+        let hidden_stops = if job.excludes_stop { &job.stop[..] } else { &[] };
         // `send` takes the whole answer so far, and emits only the characters that are new.
         let sent = RefCell::new(String::new());
         let send = |answer: &str| {
@@ -90,13 +94,22 @@ impl Chat<'_> {
             sent.push_str(&text);
             emit(Event::Text { text });
         };
-        // A character whose bytes lie in several tokens is held back until it is complete.
-        let on_token =
-            |new: generate::NewToken| send(tokenizer.decode(new.tokens).trim_end_matches(char::REPLACEMENT_CHARACTER));
+        // A character or a stop string whose bytes lie in several tokens is held back until it is complete.
+        let on_token = |new: generate::NewToken| {
+            let answer = tokenizer.decode(new.tokens);
+            let answer = before_stop(answer.trim_end_matches(char::REPLACEMENT_CHARACTER), hidden_stops);
+            let may_begin_stop = |at: &usize| hidden_stops.iter().any(|stop| stop.starts_with(&answer[*at..]));
+            send(&answer[..answer.char_indices().map(|(at, _)| at).find(may_begin_stop).unwrap_or(answer.len())]);
+        };
 
         let generated =
             generate::stream(model, tokenizer_info, &request, &mut |_| !stop.load(Ordering::SeqCst), &on_token)?;
-        send(&tokenizer.decode(&generated.responses[0]));
+        send(before_stop(&tokenizer.decode(&generated.responses[0]), hidden_stops));
         Ok(generated.finished[0])
     }
+}
+
+/// The text before the first of these stop strings.
+fn before_stop<'a>(text: &'a str, stops: &[String]) -> &'a str {
+    &text[..stops.iter().filter_map(|stop| text.find(stop)).min().unwrap_or(text.len())]
 }

@@ -17,6 +17,8 @@ Arguments = Mapping[str, object]
 #: Values by name, or TOML files of them.
 Params = Arguments | StrPath | Sequence[StrPath]
 NONE: Arguments = MappingProxyType({})
+#: Flags that take a list by repetition, since their values may contain commas.
+REPEATED_FLAGS = ("--stop", "--template-option")
 
 
 def executable() -> str:
@@ -69,7 +71,9 @@ def arguments(
 
     for name, value in flags.items():
         flag = "--" + name.replace("_", "-")
-        if value is not None and value is not False:
+        if flag in REPEATED_FLAGS and isinstance(value, list | tuple):
+            command += [f"{flag}={_text(item)}" for item in value]
+        elif value is not None and value is not False:
             values = value if isinstance(value, list | tuple) else [value]
             command.append(flag if value is True else f"{flag}={','.join(map(_text, values))}")
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -9,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from ._batch import Batch
-from ._command import NONE, Arguments, StrPath, arguments, output
+from ._command import NONE, Arguments, StrPath, arguments, capture
 from ._notebook import report_frame
-from ._records import Diagnostic, Error
+from ._records import Diagnostic, Error, failure
 
 Row = dict[str, Any]
 
@@ -77,10 +78,21 @@ class RunDir:
         return {name: folder for name, folder in folders.items() if "." not in name}
 
     def chat(self, prompt: str | Sequence[Row], *, temperature: float = 0, options: Arguments = NONE) -> str:
-        """The trained model's answer to a text or to messages. Each call loads the model; `options` are flags of `rlhf chat`."""
+        """The trained model's answer to a text or to messages, prompted as in the run.
+
+        Each call loads the model; `options` are flags of `rlhf chat`.
+        """
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
         flags = {"temperature": temperature, "device": self.manifest.get("device"), **options, "json": True}
-        return str(json.loads(output(arguments("chat", flags, self.dir), json.dumps(messages)))["content"])
+        if isinstance(flags.get("thinking"), bool):
+            flags["thinking"] = json.dumps(flags["thinking"])
+
+        process = capture(arguments("chat", flags, self.dir), json.dumps(messages))
+        remarks = process.stderr.decode(errors="replace")
+        if process.returncode != 0:
+            raise failure([], process.returncode, remarks)
+        sys.stderr.write(remarks)
+        return str(json.loads(process.stdout)["content"])
 
     def _repr_html_(self) -> str | None:
         return report_frame(self.dir)

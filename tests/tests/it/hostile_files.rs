@@ -51,7 +51,7 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
 
     let names = "report.html curves.svg rank.log rewards.log samples.jsonl metrics.jsonl metrics.new manifest.new job.json \
-                 forecast.json forecast-inputs.json first-row.json inspect-2-policy.json plan.rlhf policy.new";
+                 forecast.json forecast-inputs.json first-row.json prompting.json inspect-2-policy.json plan.rlhf policy.new";
     for name in names.split(' ') {
         let link = scene.path("run").join(name);
         let _ = std::fs::remove_file(&link);

@@ -7,12 +7,14 @@ use rlhf_checkpoint::{Config, HeadKind, files};
 use rlhf_driver::hardware::machine;
 use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::plan::dtypes;
+use rlhf_driver::run_dir::prompting::Prompting;
+use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::source::Span;
 use rlhf_plan::job::{ChatJob, Event};
-use rlhf_text::Message;
-use serde_json::json;
+use rlhf_text::{Message, PLAIN_TEXT};
+use serde_json::{Value as Json, json};
 
 use crate::args::Chat;
 use crate::{output, progress, report};
@@ -20,13 +22,20 @@ use crate::{output, progress, report};
 /// Chats until the input ends. The exit code is 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
-    let mut rank = start(&job(args, &name)?)?;
+    let of_run = SavedModel::find(Path::new(&name)).ok().and_then(|model| Prompting::of(&model));
+    let prompting = with_flags(of_run.clone().unwrap_or_default(), args)?;
+    if let Some(of_run) = of_run.filter(|of_run| *of_run != Prompting::default()) {
+        let origin = if of_run == prompting { "as the run did" } else { "with your changes" };
+        output::err(&format!("prompting {origin}: {}\n", prompting.summary()));
+    }
+
+    let mut rank = start(&job(args, &name, &prompting)?)?;
     let is_interactive = std::io::stdin().is_terminal();
     if is_interactive {
         output::err(&format!("{name} · `/clear` begins a new conversation, Ctrl-D ends\n"));
     }
 
-    let system_prompt: Vec<Message> = args.system.iter().map(|text| Message::new("system", text)).collect();
+    let system_prompt: Vec<Message> = prompting.system.iter().map(|text| Message::new("system", text)).collect();
     let mut messages = system_prompt.clone();
     let mut exit_code = 0;
     let mut lines = std::io::stdin().lines();
@@ -50,13 +59,29 @@ pub fn chat(args: &Chat) -> Result<u8> {
                         r#"as in `[{"role": "user", "content": "Hello"}]`"#,
                     )
                 })?;
-                let Some(text) = answer(&mut rank, &[&system_prompt[..], &conversation].concat(), |_| ())? else {
+                let prompt = match &conversation[..] {
+                    [only]
+                        if prompting.is_plain
+                            && only.role() == "user"
+                            && only.get("content").is_some_and(Json::is_string) =>
+                    {
+                        vec![only.with("role", PLAIN_TEXT)]
+                    }
+                    // A conversation's own system message replaces the run's.
+                    [first, ..] if first.role() == "system" && args.system.is_none() => conversation,
+                    _ => [&system_prompt[..], &conversation].concat(),
+                };
+                let Some(text) = answer(&mut rank, &prompt, |_| ())? else {
                     return Ok(1);
                 };
                 output::object(&json!(Message::new("assistant", text)));
             }
             Some(text) => {
-                messages.push(Message::new("user", text));
+                if prompting.is_plain {
+                    messages = vec![Message::new(PLAIN_TEXT, text)];
+                } else {
+                    messages.push(Message::new("user", text));
+                }
                 match answer(&mut rank, &messages, output::out)? {
                     Some(answer) => messages.push(Message::new("assistant", answer)),
                     None => {
@@ -67,6 +92,43 @@ pub fn chat(args: &Chat) -> Result<u8> {
             }
         }
     }
+}
+
+/// Overrides the run's way of prompting by the command's flags.
+fn with_flags(mut prompting: Prompting, args: &Chat) -> Result<Prompting> {
+    if prompting.is_plain || args.form.as_deref() == Some("plain") {
+        prompting.system.clear();
+        prompting.template_options.clear();
+    }
+
+    let non_empty = |texts: &[String]| Vec::from_iter(texts.iter().filter(|text| !text.is_empty()).cloned());
+    if args.system.is_some() {
+        prompting.system = non_empty(args.system.as_slice());
+    }
+    if !args.stop.is_empty() {
+        prompting.stop = non_empty(&args.stop);
+    }
+
+    let thinking = args.thinking.as_deref().map(|mode| ("enable_thinking", if mode == "auto" { "" } else { mode }));
+    for (name, value) in args.template_option.iter().map(|(name, value)| (&**name, &**value)).chain(thinking) {
+        if value.is_empty() {
+            prompting.template_options.remove(name);
+        } else {
+            prompting
+                .template_options
+                .insert(name.into(), serde_json::from_str(value).unwrap_or_else(|_| value.into()));
+        }
+    }
+
+    let needs_template = !prompting.system.is_empty() || !prompting.template_options.is_empty();
+    prompting.is_plain = args.form.as_ref().map_or(prompting.is_plain && !needs_template, |form| form == "plain");
+    if prompting.is_plain && needs_template {
+        return Err(Error::usage(
+            "plain text has no system message and no template options",
+            "leave them out, or pass `--form chat`",
+        ));
+    }
+    Ok(prompting)
 }
 
 /// Resolves the argument to a checkpoint; a run directory stands for its language model.
@@ -105,7 +167,7 @@ fn checkpoint(word: &str) -> Result<String> {
     }
 }
 
-fn job(args: &Chat, name: &str) -> Result<ChatJob> {
+fn job(args: &Chat, name: &str, prompting: &Prompting) -> Result<ChatJob> {
     let working_dir = Path::new(".");
     let observer = progress::verbose();
     let dir = hub::resolve(name, Span::default(), working_dir, Parts::All, &observer).map_err(|mut diagnostic| {
@@ -124,6 +186,9 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
         temperature: args.temperature,
         max_tokens: args.max_tokens as usize,
         seed: args.seed,
+        template_options: prompting.template_options.clone(),
+        stop: prompting.stop.clone(),
+        excludes_stop: prompting.excludes_stop,
     })
 }
 

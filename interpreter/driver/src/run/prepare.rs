@@ -40,6 +40,7 @@ use crate::plan::{dtypes, placement};
 use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
+use crate::run_dir::prompting::{self, Prompting};
 use crate::run_dir::resume::StoredRun;
 use crate::run_dir::{create, earlier_models};
 use crate::{Diagnostic, Error, Result, python_objects};
@@ -120,6 +121,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         write_json(&out, FORECAST, &forecast)?;
         forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;
         write_first_row(&out, &validated)?;
+        write_json(&out, prompting::FILE, &Prompting::by_model(&validated.graph, &validated.program.folder))?;
         job_file = JOB.into();
     }
 

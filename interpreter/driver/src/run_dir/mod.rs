@@ -11,6 +11,7 @@ pub(crate) mod inputs;
 pub(crate) mod lock;
 pub(crate) mod manifest;
 pub mod model_card;
+pub mod prompting;
 pub mod resume;
 pub mod saved_model;
 

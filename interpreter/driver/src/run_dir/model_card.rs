@@ -8,10 +8,11 @@ use rlhf_base::secrets::without_credentials;
 use rlhf_base::{disk, files, untrusted};
 use rlhf_checkpoint::files::has_image_processor;
 use rlhf_hub::{RepoId, RepoKind};
-use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
+use rlhf_lang::graph::{DataFormat, Graph, ModelId, ModelKind};
 use rlhf_reports::{Phase, Run, Score, short_name, summaries};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
+use super::prompting::Prompting;
 use super::saved_model::SavedModel;
 use super::{RunDir, base_checkpoint};
 
@@ -46,26 +47,21 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let params = manifest.param_texts();
     let mut settings = manifest.settings();
     settings.retain(|setting| !params.contains(setting));
-    let base = base_checkpoint(&graph, &declared_name(model));
+    let base = base_checkpoint(&graph, &model.declared_name());
 
     let card = [
         metadata(model, &graph, &program.folder),
         introduction(base.as_deref(), &manifest.program.name, &label),
+        usage(model, &graph).unwrap_or_default(),
         metrics_table("Evaluations", &run, Phase::Evaluation),
         table("Benchmarks", &score_columns, scores.iter().map(|cells| cells.iter().map(|c| value(c)).collect())),
         metrics_table("Training", &run, Phase::Training),
         table("Params", &["name", "value"], params.into_iter().map(pair)),
         table("Data", &["name", "source"], data.map(pair)),
         table("Settings", &["name", "value"], settings.into_iter().map(pair)),
-        format!("\n## Program\n\n{}\n{MARK}", fenced(&program.text)),
+        format!("\n## Program\n\n{}\n{MARK}", fenced("", &without_credentials(&program.text))),
     ];
     disk::put(&path, card.concat().as_bytes())
-}
-
-/// Returns a saved model's name in the program: `policy` for `checkpoint-best/policy-adapter`.
-fn declared_name(model: &SavedModel) -> String {
-    let name = model.name.file_name().unwrap_or_default().to_string_lossy();
-    name.strip_suffix("-adapter").unwrap_or(&name).into()
 }
 
 /// Formats the title, and a sentence that names the base model and the program.
@@ -83,6 +79,73 @@ fn introduction(base: Option<&str>, program: &str, label: &str) -> String {
     )
 }
 
+/// Formats an example that prompts a language model as the run did.
+fn usage(model: &SavedModel, graph: &Graph) -> Option<String> {
+    if let ModelKind::Scalar { .. } = head(model, graph)? {
+        return None;
+    }
+    let prompting = Prompting::of(model)?;
+
+    let class =
+        if has_image_processor(&model.folder()) { "AutoModelForImageTextToText" } else { "AutoModelForCausalLM" };
+    let mut lines = vec![
+        format!("from transformers import {class}, AutoTokenizer\n"),
+        "path = \".\"  # this model's directory, or its id on the Hub".into(),
+        "tokenizer = AutoTokenizer.from_pretrained(path)".into(),
+        format!("model = {class}.from_pretrained(path)\n"),
+    ];
+
+    if prompting.is_plain {
+        lines.push("inputs = tokenizer(\"Your prompt\", return_token_type_ids=False, return_tensors=\"pt\")".into());
+    } else {
+        let turns = prompting.system.iter().map(|text| ("system", text.as_str())).chain([("user", "Your prompt")]);
+        let messages = turns.map(|(role, content)| json!({ "role": role, "content": content }));
+        let mut options = prompting.template_options;
+        options.insert("add_generation_prompt".into(), true.into());
+        lines.extend([
+            format!("messages = {}", python(&messages.collect())),
+            format!("options = {}", python(&json!(options))),
+            "inputs = tokenizer.apply_chat_template(messages, return_dict=True, return_tensors=\"pt\", **options)"
+                .into(),
+        ]);
+    }
+
+    let stop = match &prompting.stop[..] {
+        [] => String::new(),
+        stop => format!(", stop_strings={}, tokenizer=tokenizer", python(&json!(stop))),
+    };
+    lines.push(format!("output = model.generate(**inputs, do_sample=False, max_new_tokens=512{stop})"));
+    lines.push("print(tokenizer.decode(output[0, inputs[\"input_ids\"].shape[1]:], skip_special_tokens=True))".into());
+
+    let note = |caveat: &String| format!("\nNote: {}.\n", literal(&without_credentials(caveat)));
+    let notes: String = prompting.caveats.iter().map(note).collect();
+    Some(format!(
+        "\n## Usage\n\nThis prompts the model as its run did:\n\n{}{notes}",
+        fenced("python", &lines.join("\n"))
+    ))
+}
+
+/// Formats a value as a Python literal, without its secrets.
+fn python(value: &Json) -> String {
+    match value {
+        Json::Null => "None".into(),
+        Json::Bool(holds) => if *holds { "True" } else { "False" }.into(),
+        Json::Number(number) => number.to_string(),
+        Json::String(text) => json!(without_credentials(text)).to_string(),
+        Json::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(python)).join(", ")),
+        Json::Object(fields) => {
+            let entries = fields.iter().map(|(key, value)| format!("{}: {}", json!(key), python(value)));
+            format!("{{{}}}", Vec::from_iter(entries).join(", "))
+        }
+    }
+}
+
+/// Returns the kind of a saved model; for a frozen one, that of its origin.
+fn head<'g>(model: &SavedModel, graph: &'g Graph) -> Option<&'g ModelKind> {
+    let (id, _) = (0..).zip(&graph.models).find(|(_, declared)| declared.name == model.declared_name())?;
+    Some(graph.head(ModelId(id)))
+}
+
 /// Formats the YAML front matter, with JSON values. The hub refuses a base model or a dataset that is a local path.
 fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let on_hub = |name: &str, kind: RepoKind| {
@@ -91,17 +154,13 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
         if is_local { None } else { Some(repo.id) }
     };
 
-    let model_name = declared_name(model);
-    let kind = (0..)
-        .zip(&graph.models)
-        .find(|(_, m)| m.name == model_name)
-        .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
+    let model_name = model.declared_name();
     let datasets = graph.data.iter().filter(|data| data.format == DataFormat::Hf);
     let datasets = BTreeSet::from_iter(datasets.filter_map(|data| on_hub(&data.path, RepoKind::Dataset)));
     // The folder of an adapter has a suffix after the model's name.
     let is_adapter = !model.name.ends_with(&model_name);
     let library = if is_adapter { "peft" } else { "transformers" };
-    let task = match kind {
+    let task = match head(model, graph) {
         Some(ModelKind::Scalar { .. }) => "text-classification",
         _ if has_image_processor(&model.folder()) => "image-text-to-text",
         _ => "text-generation",
@@ -177,11 +236,11 @@ fn code(text: &str) -> String {
     }
 }
 
-/// Formats a program as a code block, without its secrets.
-fn fenced(program: &str) -> String {
-    let text = without_credentials(program.trim_end());
-    let fence = ticks(&text, 3);
-    format!("{fence}\n{text}\n{fence}\n")
+/// Formats a code block.
+fn fenced(language: &str, text: &str) -> String {
+    let text = text.trim_end();
+    let fence = ticks(text, 3);
+    format!("{fence}{language}\n{text}\n{fence}\n")
 }
 
 #[cfg(test)]
@@ -209,7 +268,7 @@ mod tests {
         let drawn = table("T", &["a"], [vec![value("x | `y`\n<b>")]]);
         assert!(drawn.ends_with("| `` x \\| `y` <b> `` |\n"), "{drawn}");
         assert_eq!(
-            fenced("a = \"```\" + \"http://me:pw@host/x?key=1\"\n"),
+            fenced("", &without_credentials("a = \"```\" + \"http://me:pw@host/x?key=1\"\n")),
             "````\na = \"```\" + \"http://host/x\"\n````\n"
         );
     }

@@ -93,6 +93,12 @@ impl SavedModel {
         })
     }
 
+    /// Returns its name in the program: `policy` for `checkpoint-best/policy-adapter`.
+    pub(super) fn declared_name(&self) -> String {
+        let name = self.name.file_name().unwrap_or_default().to_string_lossy();
+        name.strip_suffix("-adapter").unwrap_or(&name).into()
+    }
+
     /// Describes the model: `policy after iteration 30`.
     pub fn label(&self) -> String {
         let after = self.iteration.map(|n| format!(" after iteration {n}"));
