@@ -78,6 +78,13 @@ class Objects(Case):
             whole.chat([{"role": "user", "content": "two\nlines"}], options={"max_tokens": 4}),
         )
 
+    def test_earlier_run_is_a_base(self) -> None:
+        task = {"prompts": ROWS, "score": lambda response: len(response), "iterations": 1}
+        first = rlhf.run("rlvr", quiet=True, options={"threads": 1}, **SMALL, **task)
+        for base in (first, first.wait()):
+            checkpoints = train(base=base, **task).manifest["checkpoints"]
+            self.assertTrue(Path(checkpoints["policy"]).samefile(Path(first, "policy")))
+
     def test_continuing_compares_the_objects(self):
         task = {"score": lambda response: len(response), "out": "run", "options": {"continue": True}}
         train(**task)

@@ -78,6 +78,10 @@ class Run:
     def __repr__(self) -> str:
         return f"<rlhf.Run {self._state()}{f' in {self.dir}' if self.dir else ''}>"
 
+    def __fspath__(self) -> str:
+        """The directory, as in `base=run`. It waits for the end of the run, when the model is saved."""
+        return os.fspath(self.wait())
+
     def __enter__(self) -> "Run":
         return self
 

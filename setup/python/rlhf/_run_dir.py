@@ -23,6 +23,10 @@ class RunDir:
 
     dir: Path
 
+    def __fspath__(self) -> str:
+        """The directory, so that a run is valid wherever a path is, as in `base=run`."""
+        return str(self.dir)
+
     @property
     def manifest(self) -> Row:
         """`manifest.json`: the program, `params`, `seed`, `versions` and, once the run has ended, its `outcome`."""
