@@ -265,6 +265,14 @@ class Runs(Scene):
             for saved in (f"{family}-run/policy", f"{family}-run/policy-adapter"):
                 self.assertEqual(train_from(saved), train_from(saved, ", image_tokens: 16"))
 
+    def test_saved_tokenizer_does_not_override_the_image_limit(self) -> None:
+        config = Path("model/tokenizer_config.json")
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"max_pixels": 500_000}))
+        edit_program('"./model"', '"./model", lora: { rank: 2 }, image_tokens: 16')
+        train("--iterations=1")
+        for saved in ("policy", "policy-adapter"):
+            self.assertNotIn("max_pixels", Path("run", saved, config.name).read_text())
+
     def test_digits_runs(self):
         self.assertEqual(len(train("base=./model", "images=2", "group=2", "--iterations=2", program="digits")), 2)
 

@@ -79,6 +79,27 @@ pub enum Filter {
 }
 
 impl Processor {
+    /// The settings that decide an image's pixels. transformers prefers a copy of any of them in `tokenizer_config.json`,
+    /// where it stores the arguments of `AutoProcessor.from_pretrained`.
+    pub const SETTINGS: [&str; 16] = [
+        "do_center_crop",
+        "do_image_splitting",
+        "do_normalize",
+        "do_rescale",
+        "do_resize",
+        "image_mean",
+        "image_std",
+        "max_image_size",
+        "max_pixels",
+        "merge_size",
+        "min_pixels",
+        "patch_size",
+        "resample",
+        "rescale_factor",
+        "size",
+        "temporal_patch_size",
+    ];
+
     /// The files in `dir` that may hold the settings, each with the JSON pointer to them. transformers 5 stores them
     /// under `image_processor` in `processor_config.json`; `preprocessor_config.json` has them at its top level.
     pub fn files(dir: &Path) -> impl Iterator<Item = (PathBuf, &'static str)> {

@@ -217,6 +217,10 @@ impl SourceCheckpoint {
             if name == "tokenizer_config.json" {
                 // `auto_map` names Python files of the source, which are not copied.
                 entries.remove("auto_map");
+                if self.has_images || self.image_limit.is_some() {
+                    // These would override the processor's own files, by which the run has scaled its images.
+                    entries.retain(|key, _| !Processor::SETTINGS.contains(&key.as_str()));
+                }
                 if self.template.is_some() {
                     entries.remove("chat_template");
                 }
