@@ -127,6 +127,47 @@ fn stale_ratio_lint_accepts_a_regression_on_rewards() {
 }
 
 #[test]
+fn stale_weight_lint_needs_a_ratio_that_multiplies_the_advantage() {
+    let bindings = "old = logp(policy, roll)\n  ref = logp(anchor, roll)\n  weight = exp(old - roll.logp)\n  rows D";
+    let program = PROGRAM
+        .replace(
+            "{ clipped }",
+            "{ cispo, clipped, decoupled, dppo, dro, gmpo, masked_weight, sapo, vespo }\nuse std.kl { k3 }",
+        )
+        .replace("step over", "model anchor = frozen(policy)\nstep over")
+        .replace("chat(question))", "chat(question), stale: 1)")
+        .replace("rows D", bindings)
+        .replace("gain =", "lp = logp(policy, roll)\n    gain =");
+    for (gain, warns) in [
+        ("clipped(exp(lp - old), adv - 0.1 * (roll.logp - ref))", true),
+        ("clipped(exp(lp - old), adv - 0.1 * k3(roll.logp, ref))", true),
+        ("clipped(exp(lp - old), adv) - 0.1 * (lp - roll.logp) ^ 2", true),
+        ("lp * adv - 0.1 * k3(lp, roll.logp)", true),
+        ("lp * adv - 0.1 * weight * k3(lp, ref)", true),
+        ("lp * adv * exp(roll.logp)", true),
+        ("(lp - roll.logp) * adv", true),
+        ("if weight < 2 then lp * adv else 0", true),
+        ("clipped(exp(lp - roll.logp), adv - 0.1 * (roll.logp - ref))", false),
+        ("min(weight, 2) * lp * adv", false),
+        ("adv * exp(lp) / exp(roll.logp)", false),
+        ("if adv > 0 then exp(-(roll.logp - lp)) else 0", false),
+        ("masked_weight(old, roll.logp) * lp * adv", false),
+        ("decoupled(lp, old, roll.logp, adv)", false),
+        ("cispo(exp(lp - roll.logp), adv, lp)", false),
+        ("sapo(exp(lp - roll.logp), adv)", false),
+        ("gmpo(lp, roll.logp, adv, T)", false),
+        ("vespo(lp, roll.logp, adv, T)", false),
+        ("dppo(lp, roll.logp, adv)", false),
+        ("dro(lp, roll.logp, adv)", false),
+    ] {
+        let diagnostics =
+            check(&program.replace("clipped(exp(logp(policy, roll) - roll.logp), adv)", gain), &[]).diagnostics;
+        assert!(diagnostics.iter().all(|d| d.level != Level::Error), "{gain}: {diagnostics:?}");
+        assert_eq!(diagnostics.iter().any(|d| d.code == "M141"), warns, "{gain}");
+    }
+}
+
+#[test]
 fn end_option_of_answer_verb_must_be_a_boolean() {
     let variants = [(")[W:", ", end: false)[W:", ""), (")[W:", ", end: 0)[W:", "E017")];
     assert_codes(PREFIX_RFT, &variants);
