@@ -166,7 +166,7 @@ pub const NO_DATA: &str = "none";
 pub enum Secrecy {
     /// The type `secret`: masked where it is shown, and sealed where it is stored.
     Secret,
-    /// The type `public`, a choice, a number or a bool.
+    /// The type `public`, a choice, a number, a bool, a checkpoint or a path.
     Public,
     /// Any other text, which is judged by its name and its value.
     Undeclared,
@@ -177,7 +177,7 @@ impl Param {
     pub fn secrecy(&self) -> Secrecy {
         match &*self.ty {
             "secret" => Secrecy::Secret,
-            "public" | "int" | "float" | "bool" => Secrecy::Public,
+            "public" | "int" | "float" | "bool" | "checkpoint" | "path" | "data" => Secrecy::Public,
             _ if self.alternatives().next().is_some() => Secrecy::Public,
             _ => Secrecy::Undeclared,
         }

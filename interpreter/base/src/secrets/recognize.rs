@@ -60,7 +60,37 @@ pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
     let is_qualifier = |word: &str| QUALIFIERS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
     // Names such as `answer_key` and `eos_token` denote no secret.
     let second_last_word = name.rsplit(['_', '-']).nth(1);
-    is_secret_name(name) && !second_last_word.is_some_and(is_qualifier) && looks_like_a_key(value)
+    if !is_secret_name(name) || second_last_word.is_some_and(is_qualifier) {
+        return false;
+    }
+
+    // The last word of `token_count` or `first_pass_model` says what it holds. That of `API_KEY_PROD` does not, so the
+    // value decides.
+    let last_word = name.rsplit(|c: char| !c.is_ascii_alphabetic()).find(|word| !word.is_empty());
+    let is_other_noun =
+        !last_word.is_some_and(is_secret_name) && (value.parse::<i64>().is_ok() || is_relative_path(value));
+    looks_like_a_key(value) && !is_fraction(value) && !is_other_noun
+}
+
+/// Whether a text is a measurement such as `0.3333333`, `1.25e-07`, `1024/4096` or `33.33333%`.
+fn is_fraction(value: &str) -> bool {
+    let number = value.trim_end_matches(|c: char| c.is_ascii_punctuation());
+    number.contains(['.', '/']) && number.split('/').all(|part| part.parse::<f64>().is_ok())
+}
+
+/// Whether a text is a path made of words, such as `org/SmolLM2-135M` or `Rows-2024.jsonl`. A key in Base64 may have a
+/// slash too, but it keeps alternating between capitals, small letters and digits.
+fn is_relative_path(value: &str) -> bool {
+    const MAX_RUNS_IN_WORD: usize = 5;
+    let class = |byte: &u8| (byte.is_ascii_uppercase(), byte.is_ascii_digit());
+    let is_word = |word: &str| {
+        word.chars().all(char::is_alphanumeric)
+            && word.as_bytes().chunk_by(|a, b| class(a) == class(b)).count() <= MAX_RUNS_IN_WORD
+    };
+
+    let has_extension =
+        value.rsplit_once('.').is_some_and(|(_, end)| !end.is_empty() && end.chars().all(char::is_lowercase));
+    (value.contains('/') || has_extension) && value.split(['/', '.', '-', '_']).all(is_word)
 }
 
 /// Whether a name denotes a secret, whatever its value looks like.

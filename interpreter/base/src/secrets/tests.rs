@@ -60,6 +60,10 @@ fn mask_recognizes_secrets_by_their_surroundings() {
         ("./grade --api-key {} --fast", "abcd"),
         ("args: { api_key: \"{}\" }", "two words"),
         ("param judge_token: text = \"{}\"", "sk-12345678"),
+        ("db_pass={}", "Summer/2024"),
+        ("db_pass={}", "20240917"),
+        ("API_KEY_PROD={}", "q7Rt2LmZx/9KdP4vBn/Hs3Ye8Wc"),
+        ("password={}", "3.14159265"),
         ("param licence: secret = \"{}\"", "word"),
         ("{'Authorization': 'Bearer {}'}", "sk-12345678"),
     ] {
@@ -76,6 +80,8 @@ fn mask_keeps_settings_that_resemble_secrets() {
         "env game(secret: text) param secret: text = \"elephant\"",
         "OpenAI(api_key=os.environ[\"KEY\"], password=password)",
         "answer_key=FinalAnswer2 column_key=FinalAnswer stop_token=END_OF_TURN PWD=/home/me docker -u 1000:1000",
+        "pass_rate=0.3333333333 tests_pass=1024/4096 loss_per_token=1.25e-07 key_share=33.33333% token_count=123456789",
+        "second_pass_model=org/SmolLM2-135M key_file=Rows-2024.jsonl",
         "the password is wrong: try again",
     ] {
         assert_eq!(mask(text), text);
@@ -143,6 +149,15 @@ fn public_params_overrule_guesses_for_their_own_values_only() {
 
     learn_declarations(&[param("game_password", "text", "Open")]);
     assert_eq!(mask("game_password=Open"), "game_password=***");
+}
+
+#[test]
+fn checkpoint_and_path_params_are_public() {
+    for (name, ty, value) in [("draft_pass", "checkpoint", "Draft-v21"), ("exam_key", "path", "Exam-2031")] {
+        learn_declarations(&[param(name, ty, value)]);
+        learn_param(name, value);
+        assert_eq!(mask(&format!("{name}={value}")), format!("{name}={value}"));
+    }
 }
 
 #[test]
