@@ -7,7 +7,6 @@ mod conversation;
 pub mod images;
 mod jinja;
 mod message_fields;
-pub mod numbers;
 pub mod prefix;
 pub mod python_literal;
 pub mod row;
@@ -22,6 +21,7 @@ use rlhf_graph::diag::{Code, Diagnostic, Level};
 pub use conversation::{Conversation, ExactConversation, Message, PLAIN_TEXT};
 pub use jinja::local_time;
 pub use message_fields::MessageFields;
+pub use rlhf_graph::numbers;
 pub use split::thoughts::{answer_of, verdict_of};
 pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{

@@ -1,21 +1,8 @@
 //! Extracts an implicit prompt: the common prefix of two texts or conversations, or the messages before the assistant's.
 
-use crate::Message;
+pub use rlhf_graph::common_text;
 
-/// The common prefix of two texts: `The sky is` for `The sky is blue` and `The sky is green`.
-///
-/// The space before the first difference is left out, because tokenizers merge it with the next word. If one text is a
-/// prefix of the other, its last character is left out, so that both responses are non-empty.
-pub fn common_text<'a>(a: &'a str, b: &str) -> &'a str {
-    let mut end = 0;
-    for ((at, x), y) in a.char_indices().zip(b.chars()) {
-        end = at;
-        if x != y {
-            return a[..end].strip_suffix(' ').unwrap_or(&a[..end]);
-        }
-    }
-    &a[..end]
-}
+use crate::Message;
 
 /// The common prefix of two conversations, without the last message of the shorter one.
 pub fn common_messages<'a>(a: &'a [Message], b: &[Message]) -> &'a [Message] {

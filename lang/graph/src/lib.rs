@@ -18,6 +18,7 @@ mod functions;
 mod inspection;
 mod model;
 mod node;
+pub mod numbers;
 mod place;
 mod pool;
 mod rollout;
@@ -26,6 +27,7 @@ pub mod show;
 pub mod source;
 mod staleness;
 mod start;
+mod text_functions;
 
 use std::collections::BTreeSet;
 
@@ -48,6 +50,7 @@ pub use pool::{Append, Pool, PoolColumn, Priority};
 pub use rollout::Rollout;
 pub use staleness::{Stale, Staleness};
 pub use start::{Prefix, Start};
+pub use text_functions::{Primitive, common_text};
 
 use source::Span;
 

@@ -21,14 +21,11 @@ impl Sema<'_> {
     /// Adds an expression to the graph, or returns an equal one that exists. An operation on constants is folded, and a
     /// `clamp` without limits is dropped.
     pub(crate) fn intern(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
-        if !args.is_empty() && ty.axes.is_empty() {
-            let constants: Option<Vec<Const>> = args.iter().map(|a| self.as_const(*a)).collect();
-            if let Some(folded) = constants.and_then(|c| fold(&op, &c)) {
-                return match (folded, ty.elem) {
-                    (Op::Number(v), elem) => self.number(v, elem == Elem::Int, span),
-                    (op, _) => self.emit(op, vec![], ty, span),
-                };
-            }
+        if !args.is_empty()
+            && ty.axes.is_empty()
+            && let Some(folded) = fold(&self.graph, &op, &args, ty.elem)
+        {
+            return self.emit(folded, vec![], ty, span);
         }
         if op == Op::Clamp && self.is_unlimited(&args) {
             return args[0];

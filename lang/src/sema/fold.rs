@@ -1,94 +1,72 @@
-//! Constant folding of scalar operations.
+//! Constant folding of scalar operations, by the definitions in `rlhf-graph`.
 
-use crate::graph::{Binary, Const, Op, TextOp, Unary};
+use regex::Regex;
 
-/// Folds an operation on constants; `None` if it is left to run time.
-pub(crate) fn fold(op: &Op, args: &[Const]) -> Option<Op> {
-    let number = |i: usize| match args.get(i)? {
-        Const::Int(v) => Some(*v as f64),
-        Const::Float(v) => Some(*v),
-        _ => None,
-    };
-    let boolean = |i: usize| match args.get(i)? {
-        Const::Bool(b) => Some(*b),
-        _ => None,
-    };
+use crate::graph::{Binary, Elem, ExprRef, Graph, Op, Primitive, TextOp};
 
-    match op {
-        Op::Unary(Unary::Not) => Some(Op::Bool(!boolean(0)?)),
-        Op::Unary(u) => finite(unary(*u, number(0)?)?),
-        Op::Binary(b) => match (args.first()?, args.get(1)?) {
-            (Const::Text(x), Const::Text(y)) => text(*b, x, y),
-            (Const::Bool(x), Const::Bool(y)) => logic(*b, *x, *y),
-            _ => binary(*b, number(0)?, number(1)?),
-        },
-        Op::Select => constant(args.get(if boolean(0)? { 1 } else { 2 })?),
-        Op::Clamp => finite(number(0)?.max(number(1)?).min(number(2)?)),
-        Op::Stop => constant(args.first()?),
-        Op::OnText(TextOp::Concat) => match (args.first()?, args.get(1)?) {
-            (Const::Text(x), Const::Text(y)) => Some(Op::Text(format!("{x}{y}"))),
-            _ => None,
-        },
-        _ => None,
+/// The number of nested calls through which a none is followed, which keeps the cost of a long chain linear.
+const MAX_NONE_DEPTH: usize = 16;
+
+/// Folds an operation on constants to a literal of the type `elem`; `None` if it is left to run time.
+pub(crate) fn fold(graph: &Graph, op: &Op, args: &[ExprRef], elem: Elem) -> Option<Op> {
+    let operand = |arg: &ExprRef| literal(graph, *arg).or_else(|| constant_none(graph, *arg, MAX_NONE_DEPTH));
+    let operands: Vec<Primitive> = args.iter().map(operand).collect::<Option<_>>()?;
+
+    match apply(op, &operands)? {
+        Primitive::Number(x) if elem == Elem::Bool => Some(Op::Bool(x != 0.0)),
+        // Overflow and 0/0 are left to run time, where they are reported with their span.
+        Primitive::Number(x) => x.is_finite().then_some(Op::Number(x)),
+        Primitive::Bool(holds) => Some(Op::Bool(holds)),
+        Primitive::Text(text) => text.filter(|_| elem == Elem::Text).map(|text| Op::Text(text.into())),
     }
 }
 
-fn constant(c: &Const) -> Option<Op> {
-    Some(match c {
-        Const::Bool(b) => Op::Bool(*b),
-        Const::Int(i) => Op::Number(*i as f64),
-        Const::Float(f) => Op::Number(*f),
-        Const::Text(t) => Op::Text(t.clone()),
+fn apply<'a>(op: &Op, operands: &'a [Primitive]) -> Option<Primitive<'a>> {
+    use Primitive::{Bool, Number, Text};
+    let number = |i: usize| match operands.get(i)? {
+        Number(x) => Some(*x),
+        Bool(holds) => Some(f64::from(*holds)),
+        Text(_) => None,
+    };
+
+    Some(match (op, operands) {
+        (Op::Unary(op), _) => Number(op.apply(number(0)?)),
+        // Texts compare as their order does with 0.
+        (Op::Binary(op), [Text(Some(a)), Text(Some(b))]) => Number(op.apply(f64::from(a.cmp(b) as i8), 0.0)),
+        (Op::Binary(_), [Text(_), Text(_)]) => Bool(false),
+        (Op::Binary(op), _) => Number(op.apply(number(0)?, number(1)?)),
+        (Op::Clamp, _) => Number(Binary::Min.apply(Binary::Max.apply(number(0)?, number(1)?), number(2)?)),
+        (Op::Stop, [x]) | (Op::Select, [Bool(true), x, _] | [Bool(false), _, x]) => x.clone(),
+        (Op::OnText(op), [Text(a)]) => op.apply(a.as_deref(), None, None)?,
+        (Op::OnText(op), [Text(a), Text(b)]) => {
+            let pattern = b.as_deref().filter(|_| a.is_some() && matches!(op, TextOp::Matches | TextOp::Extract));
+            let regex = pattern.and_then(|pattern| Regex::new(pattern).ok());
+            op.apply(a.as_deref(), b.as_deref(), regex.as_ref())?
+        }
+        _ => return None,
     })
 }
 
-/// Overflow and 0/0 are left to run time, where they are reported with their span.
-fn finite(v: f64) -> Option<Op> {
-    v.is_finite().then_some(Op::Number(v))
-}
-
-fn unary(op: Unary, x: f64) -> Option<f64> {
-    use Unary::*;
-    matches!(op, Neg | Exp | Log | Abs | Sqrt | Floor | Ceil | Relu).then(|| op.apply(x))
-}
-
-fn binary(op: Binary, x: f64, y: f64) -> Option<Op> {
-    use Binary::*;
-    let result = op.apply(x, y);
-    match op {
-        Add | Sub | Mul | Div | Rem | Pow | Min | Max => finite(result),
-        Eq | Ne | Lt | Le | Gt | Ge => Some(Op::Bool(result != 0.0)),
-        And | Or => None,
-    }
-}
-
-fn text(op: Binary, x: &str, y: &str) -> Option<Op> {
-    match op {
-        Binary::Eq => Some(Op::Bool(x == y)),
-        Binary::Ne => Some(Op::Bool(x != y)),
+fn literal(graph: &Graph, e: ExprRef) -> Option<Primitive<'_>> {
+    match &graph.expr(e).op {
+        Op::Number(x) => Some(Primitive::Number(*x)),
+        Op::Bool(holds) => Some(Primitive::Bool(*holds)),
+        Op::Text(text) => Some(Primitive::Text(Some(text.into()))),
         _ => None,
     }
 }
 
-fn logic(op: Binary, x: bool, y: bool) -> Option<Op> {
-    match op {
-        Binary::And => Some(Op::Bool(x && y)),
-        Binary::Or => Some(Op::Bool(x || y)),
-        Binary::Eq => Some(Op::Bool(x == y)),
-        Binary::Ne => Some(Op::Bool(x != y)),
+/// The none of a failed parse or match on constants. It has no literal, so it stays a call, which `otherwise:` reads.
+fn constant_none(graph: &Graph, e: ExprRef, depth: usize) -> Option<Primitive<'static>> {
+    let expr = graph.expr(e);
+    let (Op::OnText(_), [first, rest @ ..]) = (&expr.op, &expr.args[..]) else { return None };
+    let first = literal(graph, *first).or_else(|| constant_none(graph, *first, depth.checked_sub(1)?));
+    let operands = [first].into_iter().chain(rest.iter().map(|arg| literal(graph, *arg)));
+    let operands: Vec<Primitive> = operands.collect::<Option<_>>()?;
+
+    match apply(&expr.op, &operands)? {
+        Primitive::Number(x) if x.is_nan() => Some(Primitive::Number(x)),
+        Primitive::Text(None) => Some(Primitive::Text(None)),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn folded_remainder_equals_pythons() {
-        for (x, y, remainder) in [(1.0, 0.1, 0.09999999999999995), (-7.0, 3.0, 2.0), (7.0, -3.0, -2.0)] {
-            let folded = fold(&Op::Binary(Binary::Rem), &[Const::Float(x), Const::Float(y)]);
-            assert_eq!(folded, Some(Op::Number(remainder)));
-        }
     }
 }

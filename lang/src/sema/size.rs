@@ -50,7 +50,16 @@ impl Sema<'_> {
     /// Records a concatenation before it is folded. `None` if constant texts become too large.
     pub(super) fn count_concatenation(&mut self, operands: [ExprRef; 2], span: Span) -> Option<()> {
         let [Op::Text(left), Op::Text(right)] = operands.map(|e| &self.graph.expr(e).op) else { return Some(()) };
-        let bytes = left.len() + right.len();
+        self.count_text_bytes(left.len() + right.len(), span)
+    }
+
+    /// Records the result of a function on texts, if it was folded. `None` if constant texts become too large.
+    pub(super) fn count_text(&mut self, result: ExprRef, span: Span) -> Option<()> {
+        let Op::Text(text) = &self.graph.expr(result).op else { return Some(()) };
+        self.count_text_bytes(text.len(), span)
+    }
+
+    fn count_text_bytes(&mut self, bytes: usize, span: Span) -> Option<()> {
         self.size.text_bytes += bytes;
         if self.size.text_bytes <= MAX_TEXT_BYTES {
             return Some(());

@@ -65,6 +65,7 @@ impl Sema<'_> {
         let axes = self.join_axes(&mut operands, span)?;
         let args = operands.iter().map(|(x, _)| *x).collect();
         let x = (self.emit(Op::OnText(op), args, Type { elem, axes }, span), span);
+        self.count_text(x.0, span)?;
         if otherwise.is_none() {
             return Some(x.0);
         }
@@ -115,7 +116,9 @@ impl Sema<'_> {
         let mut operands = vec![(x, x_span), (y, y_span)];
         let axes = self.join_axes(&mut operands, span)?;
         let args = operands.iter().map(|(x, _)| *x).collect();
-        Some(self.emit(Op::OnText(op), args, Type { elem, axes }, span))
+        let result = self.emit(Op::OnText(op), args, Type { elem, axes }, span);
+        self.count_text(result, span)?;
+        Some(result)
     }
 
     /// Lowers `text(x)`, `text(x, decimals: 2)`.

@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use regex::Regex;
 use rlhf_graph::display::number::in_prompt;
-use rlhf_graph::{Binary, Elem, TextOp, Unary};
+use rlhf_graph::{Binary, Elem, Primitive, TextOp, Unary};
 use serde_json::Value as Json;
 
-use crate::numbers::{last_number, parse_number};
 use crate::{Conversation, Message, as_text, images, prefix};
 
 /// One element of a value.
@@ -66,50 +65,26 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
     use Scalar::{Bool, Chat, Num, Text};
     let a = x.text();
     let b = y.and_then(Scalar::text);
-    let both = a.zip(b);
-    let text = |text: Option<&str>| Text(text.map(Arc::from));
     let owned = |text: Option<String>| Text(text.map(Arc::from));
-    let number = |x: Option<f64>| Num(x.unwrap_or(f64::NAN));
 
     Some(match (op, x, y) {
-        (TextOp::Contains, ..) => Bool(both.is_some_and(|(a, b)| a.contains(b))),
-        (TextOp::StartsWith, ..) => Bool(both.is_some_and(|(a, b)| a.starts_with(b))),
-        (TextOp::EndsWith, ..) => Bool(both.is_some_and(|(a, b)| a.ends_with(b))),
-        (TextOp::Matches, ..) => Bool(a.is_some() && regex?.is_match(a?)),
-        (TextOp::Extract, ..) => {
-            let regex = regex?;
-            let groups = a.and_then(|a| regex.captures(a));
-            // The first capture group, or the whole match if the pattern has none.
-            let capture = groups.and_then(|groups| groups.get(usize::from(groups.len() > 1)));
-            text(capture.map(|capture| capture.as_str()))
-        }
-        (TextOp::Number, ..) => number(a.and_then(parse_number)),
-        (TextOp::LastNumber, ..) => number(a.and_then(last_number)),
-        (TextOp::Words, ..) => number(a.map(|a| a.split_whitespace().count() as f64)),
-        (TextOp::Chars, ..) => number(a.map(|a| a.chars().count() as f64)),
-        (TextOp::Trim, ..) => text(a.map(str::trim)),
-        (TextOp::Lower, ..) => owned(a.map(str::to_lowercase)),
-        (TextOp::Upper, ..) => owned(a.map(str::to_uppercase)),
         (TextOp::Concat, Chat(x), _) => Chat(x.around_question("", b.unwrap_or_default())),
         (TextOp::Concat, _, Some(Chat(y))) => Chat(y.around_question(a.unwrap_or_default(), "")),
-        (TextOp::Concat, ..) => owned(both.map(|(a, b)| [a, b].concat())),
         (TextOp::Text, Num(x), _) => {
             let decimals = y.and_then(Scalar::number).map(|n| n as usize);
             owned(in_prompt(*x, elem, decimals))
         }
-        (TextOp::Text, Chat(x), _) => text(Some(&x.question())),
+        (TextOp::Text, Chat(x), _) => owned(Some(x.question().into())),
         (TextOp::Text, Bool(x), _) => owned(Some(x.to_string())),
         (TextOp::Text, Scalar::Json(x), _) => owned(as_text::text(x)),
         (TextOp::Join, Scalar::Json(list), _) => owned(b.and_then(|b| as_text::join(list, b))),
         (TextOp::CommonPrefix, Chat(x), Some(Chat(y))) => {
             Chat(x.with(prefix::common_messages(&x.messages, &y.messages)))
         }
-        (TextOp::CommonPrefix, Text(_), _) => text(both.map(|(a, b)| prefix::common_text(a, b))),
         (TextOp::RemovePrefix, Chat(x), Some(Chat(y))) => {
             let rest = x.messages.strip_prefix(&y.messages[..]);
             Chat(x.with(rest.unwrap_or(&x.messages)))
         }
-        (TextOp::RemovePrefix, Text(_), _) => text(both.map(|(a, b)| a.strip_prefix(b).unwrap_or(a))),
         (TextOp::Opening, Chat(x), _) => Chat(x.with(prefix::opening(&x.messages))),
         (TextOp::System, ..) => {
             let system = Message::new("system", a.unwrap_or_default());
@@ -119,8 +94,12 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
         (TextOp::Reply, Chat(x), _) => Chat(x.followed_by(&y?.chat().messages)),
         (TextOp::Images, _, Some(Scalar::Json(references))) => Chat(images::insert(&x.chat(), references)),
         (TextOp::Options, ..) => Chat(x.chat().with_options(b.unwrap_or_default())),
-        (TextOp::Text | TextOp::Join | TextOp::Opening | TextOp::Reply | TextOp::Tokens, ..)
-        | (TextOp::CommonPrefix | TextOp::RemovePrefix | TextOp::Images, ..) => return None,
+        (_, Text(_), _) => match op.apply(a, b, regex)? {
+            Primitive::Number(x) => Num(x),
+            Primitive::Bool(holds) => Bool(holds),
+            Primitive::Text(text) => Text(text.map(Arc::from)),
+        },
+        _ => return None,
     })
 }
 

@@ -110,3 +110,34 @@ fn imported_function_shadows_the_prelude() {
     let compiled = compile_expression("logsumexp(softmax(1))", &["mine.rlhf".into()], &[], &load).unwrap();
     assert_eq!(show::formula(&compiled.graph, compiled.value), "6");
 }
+
+#[test]
+fn fold_covers_functions_of_numbers_and_texts() {
+    let text = |text: &str| Op::Text(text.into());
+    for (source, expected) in [
+        ("round(2.5) + round(3.5)", Op::Number(6.0)),
+        ("sign(-3) * sigmoid(0) + tanh(0) + log1p(0) + expm1(0)", Op::Number(-0.5)),
+        ("softplus(0) + log_sigmoid(0)", Op::Number(0.0)),
+        ("1 % 0.1", Op::Number(0.09999999999999995)),
+        ("(-7) % 3", Op::Number(2.0)),
+        ("7 % (-3)", Op::Number(-2.0)),
+        (r#"words("a b") + chars("Zoë") + last_number("1 or 1,000")"#, Op::Number(1005.0)),
+        (r#"number(extract("net-8B", "([0-9]+)B"), otherwise: 1)"#, Op::Number(8.0)),
+        (r#"number(extract("net", "([0-9]+)B"), otherwise: 1)"#, Op::Number(1.0)),
+        (r#"extract("net", "[0-9]", otherwise: upper(trim(" x ")))"#, text("X")),
+        (r#"remove_prefix("a red", common_prefix("a red", "a blue"))"#, text(" red")),
+        (r#"contains(lower("AB"), "b") and matches("ab", "^a") and not ends_with("ab", "a")"#, Op::Bool(true)),
+        (r#"extract("a", "b") != "c" or "a" == "b""#, Op::Bool(false)),
+    ] {
+        let e = compile(source, &[], &[]).expect(source);
+        assert_eq!(e.graph.expr(e.value).op, expected, "{source}");
+    }
+}
+
+#[test]
+fn fold_leaves_none_and_overflow_to_the_run() {
+    for source in ["log1p(-1)", "expm1(1000)", r#"number("x")"#] {
+        let e = compile(source, &[], &[]).expect(source);
+        assert!(!e.graph.expr(e.value).args.is_empty(), "{source}");
+    }
+}
