@@ -217,6 +217,8 @@ JOBS = {
         ALGORITHMS / "gsm8k.rlhf",
         {"base": "Qwen2.5-0.5B-Instruct"},
         "Qwen2.5-0.5B-Instruct, the shipped gsm8k with its defaults",
+        # A searched plan may limit the rows of a pass, which short responses then do not fill.
+        flags=("--layout", "d1"),
         data=data.gsm8k,
         card="4090",
         mean_length=300,
