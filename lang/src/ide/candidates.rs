@@ -107,7 +107,7 @@ impl<'d> Candidates<'d> {
                 self.push_entry(0, CompletionKind::Type, entry);
             }
         }
-        for word in ["chat", "image", "json", "model", "prompt"] {
+        for word in ["json", "model", "prompt"] {
             self.push(0, CompletionKind::Type, word);
         }
     }

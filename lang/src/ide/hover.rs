@@ -80,7 +80,7 @@ impl Document {
             Target::Label(head) => self.describe_label(mention.span, head),
             Target::Open => match self.defined(mention) {
                 Some(at) => self.describe_function(at).or_else(|| self.describe_item(at)),
-                None => self.describe_builtin(mention.span),
+                None => self.describe_builtin(mention.span).or_else(|| self.describe_bare_word(mention.span)),
             },
         }
     }
@@ -289,7 +289,7 @@ impl Document {
     fn describe_word(&self, span: Span, chapter: Chapter) -> Option<(String, String)> {
         let word = self.text(span);
         let lo = span.lo.checked_sub(1)?;
-        let is_member = self.text(Span { lo, hi: span.lo, ..span }) == ".";
+        let is_member = self.text(Span { lo, hi: span.lo, ..span }) == "." && !self.text_after(span).starts_with('(');
         if !is_member {
             return reference::within(word, chapter).map(described);
         }
@@ -306,6 +306,21 @@ impl Document {
         let called = self.text_after(span).starts_with('(');
         let entry = reference::builtin(self.text(span))?;
         called.then(|| described(entry))
+    }
+
+    /// Describes a column in a task's function that nothing has called, or a word such as `token` in `per: token`.
+    fn describe_bare_word(&self, span: Span) -> Option<(String, String)> {
+        let word = self.text(span);
+        let mut columns =
+            self.names.defs.iter().filter(|def| def.kind == DefKind::Column && self.compiled.task.is_some());
+        if let Some(column) = columns.find(|def| def.name == word) {
+            return self.describe_column(column, span);
+        }
+
+        let before = self.names.mentions.iter().rfind(|mention| mention.span.hi < span.lo)?;
+        let Target::Label(head) = before.target else { return None };
+        self.describe_label(before.span, head)
+            .filter(|(code, doc)| code.contains(word) || doc.contains(&format!("{word}`")))
     }
 
     pub(super) fn text_after(&self, span: Span) -> &str {

@@ -175,6 +175,7 @@ fn on_policy_values(analysis: &Analysis) -> Vec<Option<f64>> {
             (Op::Binary(op @ (Binary::Add | Binary::Sub | Binary::Mul | Binary::Div)), [a, b]) => {
                 Some(op.apply(*a, *b))
             }
+            (Op::Binary(Binary::Mul), _) if args.iter().any(|arg| values[arg.0 as usize] == Some(0.0)) => Some(0.0),
             (Op::Unary(op), [x]) => Some(op.apply(*x)),
             (Op::Clamp, [x, low, high]) => Some(x.max(*low).min(*high)),
             (Op::Stop | Op::Restrict(_), [x]) => Some(*x),

@@ -107,9 +107,10 @@ impl Sema<'_> {
         });
     }
 
-    /// Whether an option's value is a param that is 0, which disables the option.
+    /// Whether an option's value comes to 0, which disables the option. A literal 0 is left to the option's own check.
     pub(super) fn is_switched_off(&mut self, expr: &ast::Expr) -> bool {
-        self.names_param(expr) && self.constant_of(expr, &mut Env::of_program(), "") == Some(Const::Int(0))
+        !matches!(expr.kind, ExprKind::Number { .. })
+            && self.expr(expr, &mut Env::of_program()).and_then(|x| self.as_const(x)) == Some(Const::Int(0))
     }
 
     pub(super) fn names_param(&self, expr: &ast::Expr) -> bool {

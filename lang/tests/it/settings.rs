@@ -1,6 +1,6 @@
 //! A setting does what the manual says, or a diagnostic names it.
 
-use rlhf_lang::compile::Compiled;
+use rlhf_lang::compile::{Compiled, Request, compile};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{AxisId, Base, Graph, Model, NodeKind, Op, Sampling, Schedule, Scope, TextPrompts};
 
@@ -202,4 +202,29 @@ fn released_imports_of_the_settings_keep_working() {
         .replace("causal(base,", "causal(base, model_options,");
     let graph = graph(&program, &["lora=8", "beta=0.1"]);
     assert!(graph.models[0].lora.is_some() && graph.models.len() == 2);
+}
+
+#[test]
+fn stored_settings_without_implicit_options_keep_their_meaning() {
+    let stored =
+        rlhf_stdlib::declarations("std.settings").expect("it is shipped").replace("fn sampling_options", "fn _other");
+    let overrides = [("lora", "8"), ("system", "none")].map(|(name, value)| (name.to_string(), value.to_string()));
+    let load = |path: &str| (path == "std.settings").then(|| stored.clone());
+
+    let graph = compile(&Request { name: "grpo.rlhf", text: shipped("grpo"), overrides: &overrides, load: &load })
+        .graph
+        .expect("it compiles");
+    assert!(graph.models[0].lora.is_none() && all_prompts_have(&graph, "none"));
+}
+
+#[test]
+fn new_setting_that_feeds_an_option_needs_only_its_declaration() {
+    let shipped_settings = rlhf_stdlib::declarations("std.settings").expect("it is shipped");
+    let settings =
+        shipped_settings.replace("stop: stop", "stop: stop, min_p: min_p") + "param min_p: float in 0..1 = 0\n";
+    let load = |path: &str| (path == "std.settings").then(|| settings.clone());
+
+    let request =
+        Request { name: "grpo.rlhf", text: shipped("grpo"), overrides: &[("min_p".into(), "0.1".into())], load: &load };
+    assert!(samples_with(&compile(&request).graph.expect("it compiles"), |sampling| sampling.min_p == Some(0.1)));
 }

@@ -341,6 +341,28 @@ mod tests {
     }
 
     #[test]
+    fn lookup_knows_every_name_that_shipped_texts_import_or_tasks_declare() {
+        let tasks =
+            Vec::from_iter(rlhf_stdlib::tasks().filter_map(|task| rlhf_stdlib::declarations(&format!("task.{task}"))));
+        let programs = program::algorithms();
+
+        let mut names = std::collections::BTreeSet::from(["with_kl", "has_adapter", "default_score"].map(String::from));
+        for text in programs.split(", ").filter_map(program::shipped).chain(tasks.iter().copied()) {
+            for item in parse(FileId(0), text).0.items {
+                match item.kind {
+                    ast::ItemKind::Use(import) => names.extend(import.names.into_iter().map(|name| name.text)),
+                    ast::ItemKind::Fn(function) if tasks.contains(&text) => names.extend([function.name.text]),
+                    ast::ItemKind::Param(param) if tasks.contains(&text) => names.extend([param.name.text]),
+                    _ => {}
+                }
+            }
+        }
+
+        names.retain(|name| lookup(name).is_empty());
+        assert!(names.is_empty(), "{names:?}");
+    }
+
+    #[test]
     fn signature_wraps_to_one_argument_per_line() {
         let page = &lookup("std.grpo.group_relative")[0];
         assert!(page.starts_with("fn group_relative(\n  r: float[..],\n  g: axis,\n"), "{page}");

@@ -33,9 +33,6 @@ pub const REWRITES: &[(&str, usize, Rewrite)] = &[
 /// New names. Most mean something in other programs, so a rule that goes by a name would react to them.
 const NAMES: &[&str] = &["fresh", "clip", "delta", "low", "high", "kl", "ref", "adv", "ratio", "prompt", "my_prompt"];
 
-/// The type of a parameter that takes a prompt.
-const PROMPT_TYPE: &str = "chat[..]";
-
 /// A run that compiles.
 pub struct Original {
     pub run: Run,
@@ -46,10 +43,10 @@ impl Original {
     /// `f(x)` becomes `name = x` and `f(name)`.
     fn bind(&self, random: &mut Random) -> Option<Run> {
         let expr = self.choose_value(random)?;
-        let statement = statements(self.file()).into_iter().rfind(|statement| covers(statement.span, expr.span))?;
+        let statement = statements(self.file()).into_iter().rfind(|statement| statement.span.contains(expr.span))?;
         // An axis that the statement introduces does not exist above it.
         let mut definitions = parts(expr).into_iter().filter_map(|part| self.document.definition(part.span.lo));
-        if definitions.any(|at| covers(statement.span, at) && !covers(expr.span, at)) {
+        if definitions.any(|at| statement.span.contains(at) && !expr.span.contains(at)) {
             return None;
         }
 
@@ -71,6 +68,11 @@ impl Original {
         }
         // A reward is external, so a second call is another computation, and it is not allowed in `train` (E025).
         if self.calls_reward(value) && (uses.len() != 1 || self.is_in_train(uses[0])) {
+            return None;
+        }
+        // Responses are selected above `train` (axes.md).
+        let is_rollout = matches!(self.meaning(name.span), Some(NameKind::Rollout(_)));
+        if is_rollout && uses.iter().any(|span| self.is_in_train(*span)) {
             return None;
         }
         // Each call of `uniform` draws its own numbers, and an axis is introduced once (axes.md).
@@ -171,7 +173,14 @@ impl Original {
     fn choose_value(&self, random: &mut Random) -> Option<&Expr> {
         let typed = expressions(self.file()).into_iter().filter_map(|expr| Some((self.type_of(expr)?, expr)));
         // Axes and models are no values.
-        let values = Vec::from_iter(typed.filter(|(ty, _)| !["axis", "axes", "model"].contains(&&**ty)));
+        let mut values = Vec::from_iter(typed.filter(|(ty, _)| !["axis", "axes", "model"].contains(&&**ty)));
+        // `append` takes a rollout by the name of its call (pools.md).
+        for statement in
+            statements(self.file()).iter().filter(|statement| matches!(statement.kind, StmtKind::Next { .. }))
+        {
+            values.retain(|(ty, expr)| ty != "rollout" || !statement.span.contains(expr.span));
+        }
+
         let wanted = choose(BTreeSet::from_iter(values.iter().map(|(ty, _)| ty)), random)?;
         let takes_any = random.below(2) == 0;
         choose(values.iter().filter(|(ty, _)| takes_any || ty == wanted), random).map(|(_, expr)| *expr)
@@ -193,10 +202,10 @@ impl Original {
             (_, Some(NameKind::Axes(_))) => "axes",
             (_, Some(NameKind::Model(_))) => "model",
             (_, Some(NameKind::Rollout(_))) => "rollout",
-            (_, Some(NameKind::Prompt)) => PROMPT_TYPE,
+            (_, Some(NameKind::Prompt)) => "prompt",
             // The compiler records no type for these two.
-            (ExprKind::Name(name), _) if name.ends_with("prompt") => PROMPT_TYPE,
-            (ExprKind::Call { callee, .. }, _) if callee.text == "chat" => PROMPT_TYPE,
+            (ExprKind::Name(name), _) if name.ends_with("prompt") => "prompt",
+            (ExprKind::Call { callee, .. }, _) if callee.text == "chat" => "prompt",
             _ => return None,
         };
         Some(ty.into())
@@ -228,7 +237,7 @@ impl Original {
         // A local, a param or a function may have the name of a task's column.
         let definition = self.document.definition(expr.span.lo)?;
         let files = self.document.compiled().libraries.iter().chain([self.file()]);
-        let item = files.flat_map(|file| &file.items).find(|item| covers(item.span, definition))?;
+        let item = files.flat_map(|file| &file.items).find(|item| item.span.contains(definition))?;
         matches!(item.kind, ItemKind::Data(_)).then_some(&dataset.text)
     }
 
@@ -248,12 +257,12 @@ impl Original {
     fn is_in_train(&self, span: Span) -> bool {
         statements(self.file())
             .iter()
-            .any(|outer| matches!(outer.kind, StmtKind::Train { .. }) && covers(outer.span, span))
+            .any(|outer| matches!(outer.kind, StmtKind::Train { .. }) && outer.span.contains(span))
     }
 
     fn is_local(&self, expr: &Expr) -> bool {
         let is_in_same_item =
-            |at| self.file().items.iter().any(|item| covers(item.span, at) && covers(item.span, expr.span));
+            |at| self.file().items.iter().any(|item| item.span.contains(at) && item.span.contains(expr.span));
         matches!(expr.kind, ExprKind::Name(_)) && self.document.definition(expr.span.lo).is_some_and(is_in_same_item)
     }
 
@@ -277,7 +286,7 @@ impl Original {
     }
 
     fn item_at(&self, span: Span) -> Option<&ItemKind> {
-        self.file().items.iter().find(|item| covers(item.span, span)).map(|item| &item.kind)
+        self.file().items.iter().find(|item| item.span.contains(span)).map(|item| &item.kind)
     }
 
     fn file(&self) -> &File {
@@ -300,8 +309,4 @@ impl Original {
         }
         run
     }
-}
-
-fn covers(outer: Span, inner: Span) -> bool {
-    outer.file == inner.file && outer.lo <= inner.lo && inner.hi <= outer.hi
 }
