@@ -3,8 +3,9 @@
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::diag::{Code, Diagnostic, Label};
 use rlhf_lang::graph::Param;
+use rlhf_lang::overrides::COMMAND_LINE;
 use rlhf_lang::settings::Setting;
-use rlhf_lang::source::{Source, Sources, Span};
+use rlhf_lang::source::{FileId, Source, Sources, Span};
 use rlhf_lang::syntax::ast::ItemKind;
 
 use crate::python_objects::{FROM_PYTHON, split_stored};
@@ -47,6 +48,11 @@ pub fn reword(diagnostic: &mut Diagnostic, sources: &Sources) {
         let stem = std::path::Path::new(&program.name).file_stem().unwrap_or_default().to_string_lossy();
         crate::program::shipped(&stem) == Some(&program.text)
     });
+    if let Some(argument) = quoted_argument(diagnostic, sources).filter(|_| is_shipped)
+        && let Some(label) = diagnostic.labels.first_mut().filter(|label| label.span.file == FileId(0))
+    {
+        label.span = sources.redirected(argument);
+    }
     if let Some(help) = diagnostic.help.as_mut().filter(|_| is_shipped && diagnostic.code != Code::UnusedParam) {
         for setting in Setting::all() {
             let argument = format!("`{}=", setting.name);
@@ -75,6 +81,14 @@ pub fn redirect(diagnostic: &mut Diagnostic, sources: &Sources) {
             diagnostic.labels.push(Label { span, text: String::new() });
         }
     }
+}
+
+/// The argument whose path a message quotes, as that about a missing `template=` does.
+fn quoted_argument(diagnostic: &Diagnostic, sources: &Sources) -> Option<Span> {
+    sources.iter().filter(|(_, source)| source.name == COMMAND_LINE).find_map(|(file, source)| {
+        let path = source.text.split_once('=').map(|(_, value)| value).filter(|value| value.contains(['.', '/']))?;
+        diagnostic.message.contains(&format!("`{path}`")).then(|| Span::new(file, 0, source.text.len()))
+    })
 }
 
 /// The texts whose value an override gives: the declaration of its param or item, and each use of that.

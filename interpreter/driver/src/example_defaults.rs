@@ -22,15 +22,15 @@ pub fn disabled_rows(graph: &Graph, folder: &Path) -> Overrides {
 /// Warns (D313) if the user's prompts are scored by the example rows' reward, because the run names no other.
 pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
     let is_example =
-        |reward: &&Reward| matches!(&reward.source, RewardSource::Python { file, .. } if file == "envs/last_number.py");
-    let reward = graph.rewards.iter().find(is_example)?;
-    if !is_replaced(graph, "prompts") || is_replaced(graph, "score") {
+        |reward: &Reward| matches!(&reward.source, RewardSource::Python { file, .. } if file == "envs/last_number.py");
+    let prompts = graph.params.iter().find(|param| param.name == "prompts" && param.source().is_some())?;
+    if !graph.rewards.iter().any(is_example) || is_replaced(graph, "score") {
         return None;
     }
 
     let message = "without `score=`, a response is right if its last number is that of the column `answer`";
     let help = "name a reward, as in `score=reward.py:score`; `score=task` keeps this one";
-    Some(Diagnostic::warning(Code::RewardNeverPositive, reward.span, message).help(help))
+    Some(Diagnostic::warning(Code::RewardNeverPositive, prompts.span, message).help(help))
 }
 
 /// Warns (L019) if naming a reward has changed the default of `base` from a local model, as it does in `ppo`.

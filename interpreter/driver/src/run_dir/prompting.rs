@@ -196,6 +196,7 @@ impl PromptReader<'_> {
                 prompting
             }
             (Op::Select, &[_, then, otherwise]) => part(then).shared_with(part(otherwise)),
+            (Op::OnText(TextOp::Concat), &[_, chat]) if parts.contains_key(&chat) => part(chat),
             (_, &[first, ..]) => part(first),
             (_, []) => self.graph.definition(e).map_or_else(|| self.column(e), part),
         }
