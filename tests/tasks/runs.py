@@ -25,8 +25,8 @@ NEED_OTHER_ROWS = {
     **dict.fromkeys(["dpo", "ipo", "orpo", "simpo", "reward"], "needs `chosen`|learns from `pairs=`"),
     "sft": "needs `completion`|learns from `demos=`",
     "kto": "needs `completion`|learns from `labels=`",
-    "opsd": "needs `hinted_prompt`",
-    "prefix_rft": "needs `demonstration`",
+    "opsd": "(needs|no column) `hinted_prompt`",
+    "prefix_rft": "(needs|no column) `demonstration`",
     "calculator": "needs `is_right`",
     "spiral": "is not played by an agent",
 }

@@ -50,6 +50,16 @@ fn tasks_and_settings_reach_the_run() {
 }
 
 #[test]
+fn hints_reach_the_prompts_of_every_task() {
+    assert_script_passes("tests/tasks/settings.py", "Hints");
+}
+
+#[test]
+fn paths_are_resolved_from_their_origin() {
+    assert_script_passes("tests/tasks/settings.py", "Paths");
+}
+
+#[test]
 fn unscored_responses_are_left_out_of_reductions() {
     assert_script_passes("tests/tasks/rewards.py", "Unscored");
 }
