@@ -13,6 +13,7 @@ shares=(
     "fresh-seeds pythons"
     "templates bench one-rank audit targets workflows"
     "wheel"
+    "dry-large"
 )
 
 # nextest's filter for the tests that only `--long` runs.
@@ -65,8 +66,9 @@ long_dry() {
     tests/dry/build "$target/dry"
     tests/gpu/build "$target/tmp/gpu"
     "$RLHF_PYTHON" tests/dry/versions.py "$LIBTORCH" "$target/dry" "$target/tmp/gpu"
-    bench/dry --all --check
+    bench/dry --others --check
 }
+long_dry_large() { bench/dry --large --plain --check; }
 long_budgets() { bench/dry --budgets; }
 long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" --player agent; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }

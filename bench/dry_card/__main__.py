@@ -18,7 +18,7 @@ from .run import Outcome, run, run_alone
 
 USAGE = """bench/dry PROGRAM [name=value…] --model [PARAM=]MODEL… [options] [-- flags of rlhf run]
        bench/dry --job NAME [name=value…] [options] [-- flags of rlhf run]
-       bench/dry --all|--large [options]
+       bench/dry --all|--large|--plain|--others [options]
        bench/dry --budgets [--card CARD]"""
 
 DESCRIPTION = """Runs a program at real model sizes on the dry card, a GPU that only counts. It shows launches, host syncs,
@@ -88,6 +88,8 @@ def make_parser() -> argparse.ArgumentParser:
     add("--job", action="append", choices=JOBS, metavar="NAME", default=[], help="a job of the list below; repeatable")
     add("--all", action="store_true", help="all jobs")
     add("--large", action="store_true", help="the jobs on several machines")
+    add("--plain", action="store_true", help="the jobs without flags for their placement")
+    add("--others", action="store_true", help="the jobs that are neither large nor plain")
     add("--budgets", action="store_true", help="hold launches, syncs and steps to their limits, on all cards")
     add(
         "--check",
@@ -142,9 +144,14 @@ def split_flags(arguments: list[str]) -> tuple[list[str], list[str]]:
     return arguments[:end], arguments[end + 1 :]
 
 
+def is_chosen(job: Job, options: argparse.Namespace) -> bool:
+    in_its_group = options.large if job.nodes > 1 else options.plain if job.is_plain else options.others
+    return bool(options.all or in_its_group)
+
+
 def chosen_jobs(parser: argparse.ArgumentParser, options: argparse.Namespace) -> dict[str, Job]:
     programs = [word for word in options.words if "=" not in word]
-    names = [name for name, job in JOBS.items() if options.all or (options.large and job.nodes > 1)] or options.job
+    names = [name for name, job in JOBS.items() if is_chosen(job, options)] or options.job
     if len(programs) + bool(names) != 1:
         parser.error("name one program, or jobs by --job, --large or --all")
     if options.gsm8k and "gsm8k" not in names:
