@@ -98,6 +98,8 @@ FEATURES = {
     "replaced_sources": Feature(0.3),
     # The rows and a part of the reward are in a task's file. The command line adds a weighted reward and sets an option.
     "task": Feature(0.3),
+    # The task has the prompt and its settings, and the program adds a hint that depends on the row.
+    "hint": Feature(0.6),
     "trl_forms": Feature(0.5),
     "selection": Feature(0.5, ["variance", "limit", "rounds", "rounds", "all-but-one", "one", "sometimes-empty"]),
     "train_over_selection": Feature(0.6),
@@ -291,6 +293,8 @@ def consistent(drawn: Features) -> Features:
         # The models of a call share their chat template.
         drop("roles", "replay_routing", "thoughts")
 
+    if not get("task") or get("agent") or get("prefix"):
+        drop("hint")
     if get("prefix") == "draft" and get("renormalize"):
         features["prefix"] = "trunk"
     if get("prefix") in ("trunk", "draft") and get("stale"):

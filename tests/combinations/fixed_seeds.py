@@ -15,7 +15,27 @@ from features import (
 )
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [199, 505, 578, 1230, 1825, 2083, 2330, 2779, 2942, 3096, 3542, 3647, 3988, 4186, 4533, 4570, 4701, 5312]
+FIXED_SEEDS = [
+    110,
+    199,
+    505,
+    578,
+    1230,
+    1825,
+    2083,
+    2330,
+    2779,
+    2942,
+    3096,
+    3542,
+    3647,
+    3988,
+    4186,
+    4533,
+    4570,
+    4701,
+    5312,
+]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

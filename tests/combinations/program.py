@@ -123,6 +123,10 @@ class Program:
                     'reward score(response: text) -> float = python("user_code.py:partial_score", timeout: 100, workers: 1)'
                 )
             columns = re.findall(r"(\w+):", data[0])
+            if self.get("hint"):
+                prompt = self.prompt("question").replace(")", ', system: "so")')
+                self.task += ['param stop: text[] = ["z", "9"]', f"fn prompt() = {prompt}"]
+                columns.append("prompt")
             self.items.append(f'use "{TASK}" {{ sums, held_out, score, {", ".join(columns)} }}')
         else:
             self.items += data
@@ -162,9 +166,11 @@ class Program:
             options += f", where: ({skipped}) % 4 != 0"
         options += self.add_prefix(self.prompt(question))
         group = "G" if self.get("prefix") in ("trunk", "draft") else "G: 3"
-        self.generate(
-            "roll", f"generate({self.add_samplers()}, {self.opening(question)}{options})[{group}, T: ..{max_tokens}]"
-        )
+        opening = self.opening(question)
+        if self.get("hint"):
+            self.before_training.append(f'hinted = if chars({question}) % 2 == 0 then prompt + "!" else "a " + prompt')
+            opening = opening.replace(self.prompt(question), "hinted", 1)
+        self.generate("roll", f"generate({self.add_samplers()}, {opening}{options})[{group}, T: ..{max_tokens}]")
         if self.get("stale"):
             self.advantage_terms.append("0.05 * roll.age")
 
