@@ -67,8 +67,11 @@ pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
     // The last word of `token_count` or `first_pass_model` says what it holds. That of `API_KEY_PROD` does not, so the
     // value decides.
     let last_word = name.rsplit(|c: char| !c.is_ascii_alphabetic()).find(|word| !word.is_empty());
-    let is_other_noun =
-        !last_word.is_some_and(is_secret_name) && (value.parse::<i64>().is_ok() || is_relative_path(value));
+    let has_unambiguous_part = name.match_indices(['_', '-']).any(|(end, _)| is_unambiguous(&name[..end]))
+        || name.to_ascii_uppercase().contains("SECRET");
+    let is_other_noun = !has_unambiguous_part
+        && !last_word.is_some_and(is_secret_name)
+        && (value.parse::<i64>().is_ok() || is_relative_path(value));
     looks_like_a_key(value) && !is_fraction(value) && !is_other_noun
 }
 

@@ -180,3 +180,11 @@ fn learn_sealed_choices_makes_an_old_program_compare_equal() {
 fn secret_debug_shows_no_value() {
     assert_eq!(format!("{:?}", Some(Secret::new("hunter2"))), "Some(***)");
 }
+
+#[test]
+fn secret_with_a_suffix_in_its_name_may_look_like_a_count_or_a_path() {
+    for value in ["8374659201837465", "Summer/2024", "Hunter2024.xyz"] {
+        assert!(super::recognize::is_secret_value("api_key_prod", value), "{value}");
+        assert!(!super::recognize::is_secret_value("first_pass_model", value), "{value}");
+    }
+}
