@@ -80,10 +80,27 @@ impl<'r> FormReader<'r> {
             self.read_separate([(completion, COMPLETIONS), (chosen, CHOSEN), (rejected, REJECTED)])?;
         }
 
+        self.read_further_prompts();
         if self.reading.form == Some(SHAREGPT) {
             self.wrap_tools();
         }
         Ok(())
+    }
+
+    /// Reads each column of chats such as `hinted_prompt` like the prompt itself.
+    fn read_further_prompts(&mut self) {
+        for column in
+            self.data.columns.iter().filter(|column| column.elem == Elem::Chat && column.name.ends_with("_prompt"))
+        {
+            let Some(cell) = self.declared(column) else { continue };
+            let prompt = self.take(cell);
+            if prompt.is_string() && self.data.options.trl == Some(TextPrompts::Plain) {
+                self.put(column, text_message(PLAIN_TEXT, prompt.into_owned()));
+            } else {
+                let history = if prompt.is_string() { self.take_history() } else { vec![] };
+                self.put_chat_prompt(column, history, prompt);
+            }
+        }
     }
 
     /// Reads a row that has its prompt and its completion in one cell. Returns whether it is such a row.
@@ -311,7 +328,7 @@ impl<'r> FormReader<'r> {
                     return Ok(());
                 }
 
-                self.put_chat_prompt(history, prompt);
+                self.put_chat_prompt(self.prompt, history, prompt);
                 // Under TRL's own column names, a text response stays plain text. In any other form it becomes an
                 // assistant message.
                 if !has_trl_names {
@@ -450,21 +467,21 @@ impl<'r> FormReader<'r> {
         }
     }
 
-    fn put_chat_prompt(&mut self, mut earlier: Vec<Message>, prompt: Cow<'r, Json>) {
+    fn put_chat_prompt(&mut self, column: &'r Column, mut earlier: Vec<Message>, prompt: Cow<'r, Json>) {
         if prompt.is_string() {
             let mut text = text_message("user", prompt.into_owned());
             self.add_system(&mut earlier);
             if !earlier.is_empty() {
                 text[EARLIER_MESSAGES] = Json::from_iter(earlier);
             }
-            self.put(self.prompt, text);
+            self.put(column, text);
         } else if self.addition(SYSTEMS).is_some()
             && let Ok(mut messages) = conversation::messages(&prompt)
         {
             self.add_system(&mut messages);
-            self.put(self.prompt, Json::from_iter(messages));
+            self.put(column, Json::from_iter(messages));
         } else {
-            self.normal.push((&self.prompt.source, prompt));
+            self.normal.push((&column.source, prompt));
         }
     }
 

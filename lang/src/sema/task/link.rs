@@ -5,9 +5,11 @@
 
 use std::rc::Rc;
 
-use crate::ast::{self, Item, ItemKind, Name, Use, UsePath};
+use crate::ast::{self, ExprKind, Item, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic, Label, Level};
 use crate::graph::Builtin;
+use crate::ide::Names;
+use crate::sema::options::labelled;
 use crate::sema::replacement::replaceable;
 use crate::sema::{Def, PROGRAM, Sema, nearest};
 use crate::source::Span;
@@ -265,12 +267,19 @@ impl Sema<'_> {
         }
 
         let has_user_rows = self.override_of(self.override_name(&task.rows.name.text)).is_some();
-        let program = &self.sources.get(name.span.file).text;
-        let is_called = program.contains(&format!("{}(", name.text)) && Builtin::named(&name.text).is_none();
-        if has_user_rows && !is_called { self.add_column(name) } else { self.missing_from_task(name) }
+        if has_user_rows && !self.is_called(name) { self.add_column(name) } else { self.missing_from_task(name) }
     }
 
-    /// Declares an imported name as a text column of the user's rows. Held-out rows need it only for the program's own `eval`.
+    /// Whether the program calls an imported name, other than as the built-in of that name.
+    fn is_called(&self, name: &Name) -> bool {
+        let text = &self.sources.get(name.span.file).text;
+        let names = Names::of(&self.modules[PROGRAM].file, text);
+        let mut mentions = names.item(&name.text).into_iter().flat_map(|def| names.mentions_of(def));
+        Builtin::named(&name.text).is_none()
+            && mentions.any(|mention| text[mention.span.hi as usize..].starts_with('('))
+    }
+
+    /// Declares an imported name as a column of the user's rows. Held-out rows need it only for the program's own `eval`.
     fn add_column(&mut self, name: &Name) -> Option<Def> {
         let has_evaluation = self.modules[PROGRAM].file.items.iter().any(|item| matches!(item.kind, ItemKind::Eval(_)));
         let task = self.task.as_mut()?;
@@ -281,7 +290,11 @@ impl Sema<'_> {
                 && (data.name.text == task.rows.name.text || has_evaluation)
             {
                 let span = data.name.span;
-                let ty = ast::Type { span, kind: ast::TypeKind::Name("text".into()), axes: None };
+                // Under `trl:`, a column of chats takes texts too.
+                let has_forms =
+                    matches!(&data.source.kind, ExprKind::Call { args, .. } if labelled(args, "trl").is_some());
+                let elem = if has_forms && name.text.ends_with("_prompt") { "chat" } else { "text" };
+                let ty = ast::Type { span, kind: ast::TypeKind::Name(elem.into()), axes: None };
                 data.columns.push(ast::Column { name: Name { text: name.text.clone(), span }, ty, from: None });
             }
         }
