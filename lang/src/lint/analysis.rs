@@ -313,7 +313,7 @@ impl<'g> Analysis<'g> {
     }
 
     /// Whether an expression computes a non-text value from a text.
-    fn reads_text(&self, e: ExprRef) -> bool {
+    pub(super) fn reads_text(&self, e: ExprRef) -> bool {
         let expr = self.graph.expr(e);
         let text = |a: &ExprRef| self.graph.expr(*a).ty.elem == Elem::Text;
         expr.ty.elem != Elem::Text && expr.args.iter().any(text)

@@ -14,10 +14,11 @@ use crate::settings::Setting;
 pub(crate) fn check(compiled: &Compiled, request: &Request, given: &[&str]) -> Vec<Diagnostic> {
     // Without settings, each param is the program's own, and is reported if it is unused.
     let has_settings = compiled.sources.iter().any(|(_, source)| source.name == "std.settings");
-    if given.is_empty() || !has_settings {
+    if given.is_empty() || compiled.graph.is_none() || !has_settings {
         return vec![];
     }
-    let Some(digest) = GraphDigest::of(compiled) else { return vec![] };
+    // The caller may have resolved the paths in its own graph.
+    let Some(digest) = GraphDigest::of(&lower(request)) else { return vec![] };
 
     let warning = |given: &Override| {
         let name = &given.name;

@@ -100,7 +100,8 @@ fn of_operation(analysis: &Analysis, e: ExprRef, of: &dyn Fn(ExprRef) -> Depende
         _ => (&expr.args[..], expr.differentiable_args()),
     };
 
-    let mut result = Dependence { reads_reward: operands.iter().any(|x| of(*x).reads_reward), ..Dependence::default() };
+    let reads_reward = analysis.reads_text(e) || operands.iter().any(|x| of(*x).reads_reward);
+    let mut result = Dependence { reads_reward, ..Dependence::default() };
     for (position, x) in numeric_operands.iter().map(|x| of(*x)).enumerate() {
         let (log, power) = match (&expr.op, position) {
             (Op::Unary(Unary::Exp | Unary::Expm1 | Unary::Sigmoid), _) => (Signs::default(), x.log.union(x.power)),

@@ -361,7 +361,8 @@ impl Sema<'_> {
 
         let text = self.text_of(expr, env, option)?;
         let value = Const::Text(text.clone());
-        let is_list = self.graph.params.iter().any(|param| param.ty == "text[]" && param.value == value);
+        let is_list = !matches!(expr.kind, ExprKind::Text(_))
+            && self.graph.params.iter().any(|param| param.ty == "text[]" && param.value == value);
         if is_list { serde_json::from_str(&text).ok() } else { Some(vec![text]) }
     }
 

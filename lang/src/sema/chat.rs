@@ -42,10 +42,10 @@ impl Sema<'_> {
         let message = self.val(message_arg, env)?;
         let sets_thinking = options.iter().any(|(name, _)| *name == "enable_thinking");
         let (origin, is_chat, sets_thinking) = match message {
-            // A chat that wraps plain text stays plain.
+            // A chat that wraps plain text stays plain, unless it gets a system message.
             Val::Prompt(inner) => (
                 PromptOrigin::Derived,
-                inner.is_chat || self.elem(inner.content) == Elem::Text,
+                inner.is_chat || system_arg.is_some() || self.elem(inner.content) == Elem::Text,
                 sets_thinking || inner.sets_thinking,
             ),
             Val::Rollout(_) => (PromptOrigin::Continuation, true, false),
@@ -81,7 +81,8 @@ impl Sema<'_> {
             (message, None, None) => self.chat_operand(message, message_arg, images, env)?,
             (message, None, Some(system)) => {
                 let message = self.chat_operand(message, message_arg, images, env)?;
-                let (system_text, system_span) = self.operand(Some(system), env)?;
+                let system_span = system.span;
+                let system_text = self.expr_as(Elem::Text, system, env)?;
                 if self.elem(system_text) != Elem::Text {
                     return self.wrong_type("`system` of `chat`", "text", system_text, system_span);
                 }

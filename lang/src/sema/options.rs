@@ -8,7 +8,7 @@
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::DataFormat;
-use crate::overrides::{COMMAND_LINE, Override};
+use crate::overrides::Override;
 
 use super::{Def, Sema, nearest};
 
@@ -123,10 +123,9 @@ impl Sema<'_> {
         if let ExprKind::Name(name) = &option.kind {
             self.shared_param(name);
         }
-        if self.sources.get(option.span.file).name == COMMAND_LINE {
-            self.report(
-                Diagnostic::warning(Code::UnusedParam, option.span, "this option has no effect on this run").help(help),
-            );
+        if let Some(given) = self.overrides.iter().find(|given| given.span.contains(option.span)) {
+            let message = format!("`{}=` has no effect on this run", given.name);
+            self.report(Diagnostic::warning(Code::UnusedParam, option.span, message).help(help));
         }
     }
 

@@ -1,8 +1,10 @@
 //! Prompts as values: extended by `+`, chosen by `if`, and read as text.
 
+use std::collections::BTreeSet;
+
 use crate::ast::{BinaryOp, Expr};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Const, Elem, ExprRef, Op, TextOp, Type};
+use crate::graph::{Const, Elem, ExprRef, NodeKind, Op, TextOp, Type};
 use crate::source::Span;
 
 use super::{Env, Sema, Val};
@@ -151,6 +153,28 @@ impl Sema<'_> {
         }
         let content = self.select(condition, (contents[0], branches[0].span), (contents[1], branches[1].span), span)?;
         Some(Val::Prompt(joined.with(content)))
+    }
+
+    /// Whether a prompt was made from one of the task and the text of a response.
+    pub(super) fn quotes_response(&self, prompt: Prompt) -> bool {
+        let mut pending = if prompt.origin == PromptOrigin::Derived { vec![prompt.content] } else { vec![] };
+        let mut seen = BTreeSet::new();
+        while let Some(part) = pending.pop() {
+            let expr = self.graph.expr(part);
+            pending.extend(
+                expr.args
+                    .iter()
+                    .filter(|arg| matches!(self.elem(**arg), Elem::Text | Elem::Chat) && seen.insert(**arg)),
+            );
+
+            let Op::Value(value) = expr.op else { continue };
+            match self.nodes.iter().map(|node| &node.kind).find(|kind| kind.values().contains(&value)) {
+                Some(NodeKind::Map { expr, .. }) => pending.push(*expr),
+                Some(kind) if kind.rollout().is_some() => return true,
+                _ => {}
+            }
+        }
+        false
     }
 
     /// The text of a prompt, or of its last user message.

@@ -61,7 +61,12 @@ impl Sema<'_> {
 
         let (model, roles) = self.samplers(model_arg?, env)?;
         let given_prompt = match prompt_arg {
-            Some(expr) => Some((self.prompt_value(expr, env)?, expr.span)),
+            Some(expr) => {
+                let prompt = self.prompt_value(expr, env)?;
+                // An untrained model that is shown a response judges it, and is not asked to solve the task.
+                let is_judge = self.graph.model(model).optim.is_none() && self.quotes_response(prompt);
+                Some((if is_judge { Prompt { origin: PromptOrigin::Own, ..prompt } } else { prompt }, expr.span))
+            }
             None => None,
         };
 

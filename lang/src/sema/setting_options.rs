@@ -30,8 +30,10 @@ impl Sema<'_> {
         {
             // A program that gives an option to one trained model has decided which models get it.
             let is_written = |label: &Name| trained.iter().any(|(_, args)| labelled(args, &label.text).is_some());
-            let mut options = self.implicit_options(MODEL_OPTIONS);
-            options.retain(|option| !option.label.as_ref().is_some_and(is_written));
+            let mut options = self.option_record(MODEL_OPTIONS).to_vec();
+            options.retain(|option| {
+                !option.label.as_ref().is_some_and(|label| is_written(label) || self.hides_model_setting(&label.text))
+            });
             add_missing(args, options);
         }
         self.with_options(&model.name.text, &call)
@@ -39,8 +41,9 @@ impl Sema<'_> {
 
     /// The options for `generate` whose settings differ from their defaults in `std.settings`.
     pub(super) fn sampling_options(&mut self) -> Vec<Arg> {
-        let mut options = self.implicit_options(SAMPLING_OPTIONS);
+        let mut options = self.option_record(SAMPLING_OPTIONS).to_vec();
         options.retain(|option| match &option.value.kind {
+            ExprKind::Name(name) if self.hides_sampling_setting(name) => false,
             ExprKind::Name(name) => self.text_setting(name).as_deref() != self.library_default(name),
             _ => true,
         });
@@ -49,8 +52,18 @@ impl Sema<'_> {
 
     /// Whether the name of a sampling setting means something else here, as `top_k` may in a distillation loss.
     pub(super) fn hides_sampling_setting(&self, name: &str) -> bool {
-        self.option_record(SAMPLING_OPTIONS).iter().any(|option| mentions(&option.value, name))
-            && self.is_own_param(name)
+        if !self.option_record(SAMPLING_OPTIONS).iter().any(|option| mentions(&option.value, name)) {
+            return false;
+        }
+
+        let is_imported_from_task = self.modules[PROGRAM].file.items.iter().any(|item| match &item.kind {
+            ItemKind::Use(import) => {
+                self.names_task(import) && import.names.iter().any(|imported| imported.text == name)
+            }
+            _ => false,
+        });
+        let mut modules = self.task.iter().map(|task| task.module).chain([PROGRAM]);
+        is_imported_from_task || modules.any(|module| !self.reads_of_own_param(module, name).is_empty())
     }
 
     /// Lowers `has_adapter()`. If the trained models differ in that, the setting `lora` decides.
@@ -98,23 +111,23 @@ impl Sema<'_> {
         models
     }
 
-    /// The fields of a record of `std.settings`, except those whose param the user's text applies by itself.
-    fn implicit_options(&self, record: &str) -> Vec<Arg> {
-        let is_own = |label: &Name| self.is_own_param(&label.text);
-        self.option_record(record).iter().filter(|option| !option.label.as_ref().is_some_and(is_own)).cloned().collect()
+    /// Whether the program applies a model's setting by itself, or means something else by its name. A default that
+    /// depends on it, such as that of `lr`, does neither.
+    fn hides_model_setting(&self, name: &str) -> bool {
+        let type_in = |module: usize| self.declaration(module, name).map(|(param, _)| self.quote(param.ty.span));
+        let has_own_type = type_in(PROGRAM) != self.settings.module.and_then(type_in);
+        let params = self.modules[PROGRAM].file.items.iter().filter(|item| matches!(item.kind, ItemKind::Param(_)));
+        let is_in_default = |span: Span| params.clone().any(|param| param.span.contains(span));
+        self.reads_of_own_param(PROGRAM, name).into_iter().any(|span| has_own_type || !is_in_default(span))
     }
 
-    /// Whether the program or its task declares a param, and reads it outside the defaults of other params.
-    fn is_own_param(&self, name: &str) -> bool {
-        self.written_files().iter().any(|file| {
-            let is_in_param = |span: Span| {
-                file.items.iter().any(|item| matches!(item.kind, ItemKind::Param(_)) && item.span.contains(span))
-            };
-            self.declaration(self.module_of(Span::new(file.id, 0, 0)), name).is_some() && {
-                let names = Names::of(file, &self.sources.get(file.id).text);
-                names.item(name).is_some_and(|def| names.mentions_of(def).any(|mention| !is_in_param(mention.span)))
-            }
-        })
+    /// The places at which a module reads a param that it declares.
+    fn reads_of_own_param(&self, module: usize, name: &str) -> Vec<Span> {
+        let Some((param, _)) = self.declaration(module, name) else { return vec![] };
+        let file = &self.modules[module].file;
+        let names = Names::of(file, &self.sources.get(file.id).text);
+        let mentions = names.item(name).into_iter().flat_map(|def| names.mentions_of(def));
+        mentions.map(|mention| mention.span).filter(|span| *span != param.name.span).collect()
     }
 
     /// The fields of `fn name() = { … }` in `std.settings`.

@@ -128,3 +128,17 @@ fn task_items_that_nothing_reads_are_named() {
         assert_eq!(Vec::from_iter(warnings.map(|d| d.code.as_str())), expected, "{items}");
     }
 }
+
+#[test]
+fn prompt_of_a_judge_gets_no_settings() {
+    let judged = r#"verdict = generate(judge, chat("Grade: " + prompt + roll.text))[U: ..4]
+  r = chars(verdict.text)"#;
+    let program = program("prompt").replace("r = score(roll)", judged) + "\nmodel judge = frozen(policy)";
+    let graph = graph(&program, &["task=sentiment", "held=none"]);
+
+    let min_tokens = graph.kinds().filter_map(|kind| match kind {
+        NodeKind::Generate { sampling, .. } => Some(sampling.min_tokens),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(min_tokens), [12, 0]);
+}

@@ -184,6 +184,9 @@ fn own_param_with_the_name_of_a_sampling_setting_changes_no_sampling() {
         shipped("grpo").replace("score(roll)", "score(roll) / top_k") + "/// A scale.\nparam top_k: int = 3\n";
     assert!(samples_with(&graph(&program, &["top_k=5"]), |sampling| sampling.top_k.is_none()));
 
+    let indirect = program.replace("/ top_k", "/ scale") + "/// Its double.\nparam scale: int = 2 * top_k\n";
+    assert!(samples_with(&graph(&indirect, &[]), |sampling| sampling.top_k.is_none()));
+
     let new_default = shipped("grpo").to_string() + "param top_k: int = 3\n";
     assert!(samples_with(&graph(&new_default, &[]), |sampling| sampling.top_k == Some(3)));
 }

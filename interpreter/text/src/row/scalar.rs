@@ -89,6 +89,7 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
         (TextOp::System, ..) => {
             let system = Message::new("system", a.unwrap_or_default());
             let rest = y?.chat();
+            let rest = rest.plain_text().map(|text| rest.with([Message::new("user", text)])).unwrap_or(rest);
             Chat(rest.with([&[system], &rest.messages[..]].concat()))
         }
         (TextOp::Reply, Chat(x), _) => Chat(x.followed_by(&y?.chat().messages)),
