@@ -96,7 +96,7 @@ pub fn has_images(graph: &Graph, prompt: ExprRef) -> bool {
 /// The findings that need no rows: an environment's images that are scaled wrongly for a reader, images sent to an
 /// engine, and an image column that no call of the step or evaluation uses.
 pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
-    let mut diagnostics = vec![];
+    let mut diagnostics = Vec::from_iter(limit_without_tower(graph, view));
     for (index, reader) in view.readers.iter().enumerate() {
         let call = &view.calls[reader.call];
         // An environment may reply with images. Those are in no row, so `ImageStats` would miss them.
@@ -136,6 +136,16 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
         }
     }
     diagnostics
+}
+
+/// L002 for `image_tokens=`, if no model takes images.
+fn limit_without_tower(graph: &Graph, view: &View) -> Option<Diagnostic> {
+    let param = graph.params.iter().find(|param| param.name == "image_tokens" && param.overridden)?;
+    let lacks_tower =
+        |call: &Call| call.tokenizer.as_ref().and_then(|source| source.images()).is_some_and(|layout| layout.is_err());
+    let warning = Diagnostic::warning(Code::UnusedParam, param.span, "`image_tokens=` has no effect on this run");
+    (param.value.number() > Some(0.0) && view.calls.iter().all(lacks_tower))
+        .then(|| warning.help("it needs a model that takes images"))
 }
 
 fn gives_images_to_environment(graph: &Graph, call: &Call) -> bool {
