@@ -6,7 +6,7 @@ import shutil
 import unittest
 from pathlib import Path
 
-from runs import ROOT, SMALL, Scene, command, write_rows
+from runs import ROOT, SMALL, Scene, command, weights, write_rows
 
 HINT = " Answer with one number."
 TASK = """
@@ -50,6 +50,21 @@ class Hints(Scene):
                 self.assertEqual(samples[0], samples[1])
                 self.assertIn(HINT, samples[0])
                 self.assertEqual("MARK" in samples[0], "system=MARK" in task)
+
+    def test_further_prompt_of_a_file_may_be_text_or_messages(self):
+        trained = []
+        for index, hinted in enumerate(["it is a", [{"role": "user", "content": "it is a"}], "it is b"]):
+            write_rows("rows.jsonl", [{"system": "so", "prompt": "what?", "hinted_prompt": hinted}] * 4)
+            words = ["opsd", *SMALL, "prompts=rows.jsonl", "score=reward.py:length", "lr=1e-2"]
+            trained.append(weights(self.train(*words, out=f"run-{index}")))
+        self.assertTrue(trained[0] == trained[1] != trained[2])
+
+    def test_system_message_makes_plain_text_the_users_message(self):
+        program = (ROOT / "algorithms/grpo.rlhf").read_text()
+        Path("mine.rlhf").write_text(program.replace("policy, prompt)", 'policy, chat(prompt, system: "so"))'))
+        self.train("mine.rlhf", *SMALL, "prompts=mine.csv", "score=reward.py:length", "form=plain", "steps=1")
+        roles = re.findall(r'"role":"([^"]*)"', Path("run/samples.jsonl").read_text())
+        self.assertEqual(set(roles), {"system", "user"})
 
 
 class Paths(Scene):
@@ -100,7 +115,14 @@ class Paths(Scene):
         Path("other.csv").write_text("subject,team\na,b\n")
         Path("system.txt").write_text("Be brief.")
         mistakes = "prompts=absent.csv prompts=other.csv score=absent.py:f base=./absent template=absent.jinja"
-        for word in [*mistakes.split(), "task=absent.rlhf", "group=1", "bits=4", "system=system.txt"]:
+        for word in [
+            *mistakes.split(),
+            "task=absent.rlhf",
+            "group=1",
+            "bits=4",
+            "image_tokens=64",
+            "system=system.txt",
+        ]:
             Path("run.toml").write_text('{} = "{}"\n'.format(*word.split("=")))
             others = [] if word.startswith("base=") else ["base=./model"]
             for argument, origin in [(word, "command line"), ("--params=run.toml", "run.toml")]:
@@ -108,6 +130,17 @@ class Paths(Scene):
                     found = [one for one in diagnostics("grpo", *others, argument) if one["level"] != "hint"]
                     files = {Path(label["file"]).name for one in found for label in one["labels"]}
                     self.assertEqual(files - {"other.csv"}, {origin}, found)
+
+    def test_task_keeps_its_rows_beside_a_held_out_file_of_the_same_name(self):
+        Path("tasks").mkdir()
+        Path("tasks/mine.csv").write_text("prompt\n" + "of the task\n" * 4)
+        Path("tasks/task.rlhf").write_text(TASK + "fn prompt() = chat(prompt)\n")
+        shutil.copy(ROOT / "algorithms/grpo.rlhf", "mine.rlhf")
+
+        self.train("mine.rlhf", *SMALL, "task=tasks/task.rlhf", "held=mine.csv")
+
+        self.assertIn("of the task", Path("run/samples.jsonl").read_text())
+        self.assertNotIn("of the task", Path("run/eval-rows/0.jsonl").read_text())
 
     def test_ppo_warns_if_a_reward_changes_its_base(self):
         shutil.copytree("model", "runs/sft/policy")

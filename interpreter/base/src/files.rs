@@ -39,7 +39,9 @@ pub fn alike<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
 pub fn elsewhere(folder: &Path, path: &str) -> String {
     match nearest(&within(folder, path)) {
         Some(near) => format!("a similar name exists: `{}`", near.display()),
-        None if path.starts_with("~/") => format!("looked for `{}`", within(folder, path).display()),
+        None if path.starts_with("~/") || Path::new(path).is_absolute() => {
+            format!("looked for `{}`", within(folder, path).display())
+        }
         None => format!("looked in the program's folder (`{}`) and in the working directory", folder.display()),
     }
 }

@@ -83,11 +83,16 @@ pub fn redirect(diagnostic: &mut Diagnostic, sources: &Sources) {
     }
 }
 
-/// The argument whose path a message quotes, as that about a missing `template=` does.
+/// The argument whose path or option a message quotes, as those about a missing `template=` or about `top_p: 0.9` do.
 fn quoted_argument(diagnostic: &Diagnostic, sources: &Sources) -> Option<Span> {
     sources.iter().filter(|(_, source)| source.name == COMMAND_LINE).find_map(|(file, source)| {
-        let path = source.text.split_once('=').map(|(_, value)| value).filter(|value| value.contains(['.', '/']))?;
-        diagnostic.message.contains(&format!("`{path}`")).then(|| Span::new(file, 0, source.text.len()))
+        let (name, value) = source.text.split_once('=')?;
+        let option = Setting::named(name).and_then(Setting::option).map_or(name, |option| option.trim_end_matches(':'));
+        let quotes = |text: &str| diagnostic.message.contains(&format!("`{text}`"));
+        let is_quoted = value.contains(['.', '/']) && quotes(value)
+            || quotes(&format!("{option}: {value}"))
+            || option != name && quotes(option);
+        is_quoted.then(|| Span::new(file, 0, source.text.len()))
     })
 }
 

@@ -7,6 +7,7 @@ use rlhf_lang::compile::Compiled;
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Const, Graph, NO_DATA, Reward, RewardSource, Scope};
 
+use crate::paths;
 use crate::program::{self, Overrides};
 
 /// Returns `none` for each set of example rows, if the training data is replaced: they cannot evaluate such a run.
@@ -40,9 +41,7 @@ pub fn changed_base(
     without_overrides: impl Fn() -> Compiled,
 ) -> Option<Diagnostic> {
     let base = |compiled: &Compiled| compiled.params.iter().find(|param| param.name == "base").cloned();
-    let current = base(compiled).filter(|base| {
-        !base.overridden && base.default.as_ref().is_some_and(|default| default.contains("replaced("))
-    })?;
+    let current = base(compiled).filter(|base| !base.overridden && paths::task_default(compiled, "base").is_none())?;
     let cause = compiled.overrides.iter().find(|given| ["score", "task"].contains(&&*given.name))?;
     let Const::Text(earlier) = base(&without_overrides()).filter(|base| base.value != current.value)?.value else {
         return None;

@@ -63,6 +63,12 @@ impl Params {
 
     /// Replaces the values of a param with those of a list such as `1e-6,4e-6`, in which `\,` is a comma within a value.
     pub fn set_list(&mut self, name: &str, list: &str) -> Result<()> {
+        // A JSON list, as `stop=` takes one, is a single value.
+        if serde_json::from_str::<Vec<String>>(list).is_ok() {
+            self.set(name, [list.into()]);
+            return Ok(());
+        }
+
         let mut values: Vec<String> = vec![];
         for part in list.split(',') {
             match values.last_mut() {
@@ -107,6 +113,10 @@ impl Params {
                 let help = match name.as_str() {
                     "score" | "weights" => {
                         "for a sum of rewards, write one string with commas; an array is for `rlhf sweep`".into()
+                    }
+                    "stop" => {
+                        r#"for a list, write one string, as in `stop = '["a", "b"]'`; an array is for `rlhf sweep`"#
+                            .into()
                     }
                     _ => format!("`rlhf sweep` runs them all; `{name}=VALUE` chooses one"),
                 };

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::{disk, files};
 use rlhf_lang::compile::{Compiled, ScoreEntry};
 use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_lang::graph::{Const, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths};
+use rlhf_lang::graph::{Const, Data, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths};
 use rlhf_lang::settings::Setting;
 use rlhf_lang::source::{FileId, Span};
 use rlhf_lang::syntax::{ast, parse};
@@ -37,6 +37,15 @@ enum PathKind {
     File,
 }
 
+/// The place where a path is written.
+struct Origin {
+    folder: PathBuf,
+    /// The param that holds it; `None` for a path in an item of the task.
+    param: Option<String>,
+    /// The folder of the task that declares this param, which would look there for a relative path.
+    reader: Option<PathBuf>,
+}
+
 /// Resolves the paths of one compilation.
 pub struct PathResolver<'p> {
     program: &'p Program,
@@ -55,7 +64,8 @@ impl<'p> PathResolver<'p> {
         if let Some((name, value)) = overrides.iter_mut().find(|(name, value)| name == "task" && is_file(value))
             && declared_param(&parse(FileId(0), &self.program.text).0, name).is_none()
         {
-            *value = self.resolve(name, PathKind::Task, value, &self.program.origin_folder(name));
+            let origin = Origin { folder: self.program.origin_folder(name), param: Some(name.clone()), reader: None };
+            *value = self.resolve(PathKind::Task, value, &origin);
         }
     }
 
@@ -64,18 +74,20 @@ impl<'p> PathResolver<'p> {
     pub fn resolve_params(&mut self, compiled: &mut Compiled, overrides: &mut Overrides) {
         for param in compiled.params.clone() {
             let Const::Text(written) = &param.value else { continue };
-            let origin = match param.ty.as_str() {
+            let folder = match param.ty.as_str() {
                 _ if param.overridden => Some(self.program.origin_folder(&param.name)),
                 "path" | "checkpoint" if has_default_of_task(compiled, &param) => self.task_folder(compiled),
                 _ => None,
             };
-            let Some(origin) = origin else { continue };
+            let Some(folder) = folder else { continue };
             let Some(kind) = path_kind(compiled, &param, written) else {
-                self.warn_of_file_as_text(&param, written, &origin);
+                self.warn_of_file_as_text(&param, written, &folder);
                 continue;
             };
 
-            let resolved = self.resolve(&param.name, kind, written, &origin);
+            let is_of_task = Some(param.span.file) == compiled.task && param.source().is_none();
+            let reader = if is_of_task { self.task_folder(compiled) } else { None };
+            let resolved = self.resolve(kind, written, &Origin { folder, param: Some(param.name.clone()), reader });
             if resolved != *written {
                 overrides.retain(|(name, _)| *name != param.name);
                 overrides.push((param.name, resolved));
@@ -92,63 +104,64 @@ impl<'p> PathResolver<'p> {
 
         let task_folder = self.task_folder(compiled);
         let Some(graph) = &mut compiled.graph else { return };
-        let given = Vec::from_iter(
-            compiled.overrides.iter().flat_map(|given| given.value.split([',', ':']).chain([&*given.value])),
-        );
-        for (kind, path, span) in graph_paths(graph) {
-            if let Some(folder) =
-                task_folder.as_ref().filter(|_| Some(span.file) == compiled.task && !given.contains(&path.as_str()))
-            {
-                *path = self.resolve("", kind, path, folder);
+        for GraphPath { kind, path, file } in graph_paths(graph) {
+            if let Some(folder) = task_folder.as_ref().filter(|_| file == compiled.task) {
+                *path = self.resolve(kind, path, &Origin { folder: folder.clone(), param: None, reader: None });
             } else if kind == PathKind::Model {
                 *path = self.model_of_run(path);
             }
         }
     }
 
-    /// Returns the value of the override `name` with each of its paths resolved.
-    fn resolve(&mut self, name: &str, kind: PathKind, value: &str, origin: &Path) -> String {
+    /// Returns a value with each of its paths resolved.
+    fn resolve(&mut self, kind: PathKind, value: &str, origin: &Origin) -> String {
         let entries = match kind {
-            PathKind::Rows if value == NO_DATA || value.parse::<f64>().is_ok() => return value.into(),
-            PathKind::Rows => Vec::from_iter(listed_paths(value).into_iter().map(|path| (kind, path.to_string()))),
+            PathKind::Rows if value == NO_DATA || is_share(value) => return value.into(),
+            PathKind::Rows => {
+                Vec::from_iter(listed_paths(value).into_iter().map(|path| (Some(kind), path.to_string())))
+            }
             PathKind::Scores => score_entries(value),
-            _ => vec![(kind, value.into())],
+            _ => vec![(Some(kind), value.into())],
         };
 
-        let resolved = entries.into_iter().map(|(entry_kind, entry)| {
-            let (path, suffix) = split_suffix(entry_kind, &entry);
-            let located =
-                self.locate(name, entry_kind, path, origin).map_or(path.into(), |file| file.display().to_string());
-            let entry = if entry_kind == PathKind::Model { self.model_of_run(&located) } else { located + suffix };
-            if kind == PathKind::Scores { entry.replace(',', "\\,") } else { entry }
+        let resolved = entries.into_iter().map(|(kind, entry)| {
+            let Some(kind) = kind else { return entry };
+            let (path, suffix) = split_suffix(kind, &entry);
+            let located = self.locate(kind, path, origin).map_or(path.into(), |file| file.display().to_string());
+            if kind == PathKind::Model { self.model_of_run(&located) } else { located + suffix }
         });
-        Vec::from_iter(resolved).join(",")
+        let escaped = resolved.map(|entry| if kind == PathKind::Scores { entry.replace(',', "\\,") } else { entry });
+        Vec::from_iter(escaped).join(",")
     }
 
     /// Returns the absolute form of one path, or `None` if it can stay as it is written.
-    fn locate(&mut self, name: &str, kind: PathKind, path: &str, origin: &Path) -> Option<PathBuf> {
-        if kind == PathKind::Scores || path.is_empty() || path.contains("://") || split_stored(path).is_some() {
+    fn locate(&mut self, kind: PathKind, path: &str, origin: &Origin) -> Option<PathBuf> {
+        if path.is_empty() || path.contains("://") || split_stored(path).is_some() {
             return None;
         }
-        let working_dir = Path::new(".");
-        let [at_origin, in_working_dir, beside_program] =
-            [origin, working_dir, &self.program.folder].map(|folder| find_in(folder, kind, path));
+        let find = |folder: &Path| find_in(folder, kind, path);
+        let in_working_dir = find(Path::new("."));
+        let beside_program = find(&self.program.folder);
 
-        let Some(chosen) = at_origin.or(in_working_dir.clone()) else {
+        let Some(chosen) = find(&origin.folder).or(in_working_dir.clone()) else {
             // A file that the user lacks must not be found among the examples of a shipped program.
             let is_example = kind == PathKind::Rows && beside_program.is_some();
             let is_missing = self.program.is_shipped() && (is_example || kind == PathKind::Task);
-            let is_missing_from_task = name.is_empty() && DataFormat::of_file(path).is_some();
+            let is_missing_from_task = origin.param.is_none() && DataFormat::of_file(path).is_some();
             return (is_missing || is_missing_from_task)
-                .then(|| std::path::absolute(files::within(origin, path)).ok())?;
+                .then(|| std::path::absolute(files::within(&origin.folder, path)).ok())?;
         };
 
         let is_other = |file: &PathBuf| !is_same_file(file, &chosen);
-        let users_other = beside_program.clone().filter(|_| !self.program.is_shipped());
-        if let Some(other) = [in_working_dir.clone(), users_other].into_iter().flatten().find(is_other) {
+        let others = [
+            in_working_dir.clone(),
+            beside_program.clone().filter(|_| !self.program.is_shipped()),
+            origin.reader.as_deref().and_then(find),
+        ];
+        if let (Some(param), Some(other)) = (&origin.param, others.into_iter().flatten().find(is_other)) {
             let message =
                 format!("`{path}` could be `{}` or `{}`; the run reads the first", chosen.display(), other.display());
-            self.warn(name, message, "an absolute path says which one you mean".into());
+            self.warn(param, message, "an absolute path says which one you mean".into());
             return Some(chosen);
         }
 
@@ -225,45 +238,74 @@ fn path_kind(compiled: &mut Compiled, param: &Param, value: &str) -> Option<Path
         "checkpoint" => PathKind::Model,
         "path" => PathKind::File,
         "task" | "secret" => return None,
-        _ => match graph_paths(compiled.graph.as_mut()?)
-            .into_iter()
-            .find(|(kind, path, _)| **path == split_suffix(*kind, value).0)?
-        {
-            (PathKind::Rows, ..) => PathKind::File,
-            (kind, ..) => kind,
-        },
+        _ => {
+            let mut inputs = graph_paths(compiled.graph.as_mut()?).into_iter();
+            let kind = inputs.find(|input| *input.path == split_suffix(input.kind, value).0)?.kind;
+            if kind == PathKind::Rows { PathKind::File } else { kind }
+        }
     })
 }
 
-/// Every path of a graph, with the place of the item that reads it.
-fn graph_paths(graph: &mut Graph) -> Vec<(PathKind, &mut String, Span)> {
-    let mut paths = Vec::from_iter(graph.data.iter_mut().map(|data| (PathKind::Rows, &mut data.path, data.span)));
+/// A path that an item of the graph reads.
+struct GraphPath<'g> {
+    kind: PathKind,
+    path: &'g mut String,
+    /// The text that names it; `None` if the run has replaced the item's source.
+    file: Option<FileId>,
+}
+
+fn graph_paths(graph: &mut Graph) -> Vec<GraphPath<'_>> {
+    let source = |name: &str| graph.params.iter().find(|param| param.name == name).and_then(Param::source);
+    let is_score_given = |text: &str| source("score").is_some_and(|list| list.contains(text));
+
+    let mut paths = vec![];
+    // A share, as in `held=0.1`, has the path of the training rows.
+    let has_given_file = |data: &Data| source(&data.name).is_some_and(|source| !is_share(source));
+    let is_split_file_given = graph.data.iter().any(|data| data.options.part.is_some() && has_given_file(data));
+    for data in &mut graph.data {
+        let is_replaced = if data.options.part.is_some() { is_split_file_given } else { has_given_file(data) };
+        paths.push(GraphPath {
+            kind: PathKind::Rows,
+            path: &mut data.path,
+            file: (!is_replaced).then_some(data.span.file),
+        });
+    }
     for reward in &mut graph.rewards {
+        let is_replaced = reward.options.is_replaced && source(&reward.name).or(source("score")).is_some();
         if let RewardSource::Python { file, span, .. } = &mut reward.source {
-            paths.push((PathKind::Code, file, *span));
+            paths.push(GraphPath { kind: PathKind::Code, path: file, file: (!is_replaced).then_some(span.file) });
         }
     }
     for model in &mut graph.models {
-        paths.extend(model.template.as_mut().map(|file| (PathKind::File, file, model.span)));
+        paths.extend(model.template.as_mut().map(|path| GraphPath {
+            kind: PathKind::File,
+            path,
+            file: Some(model.span.file),
+        }));
         if let ModelKind::Causal { checkpoint, span } | ModelKind::Scalar { checkpoint, span, .. } = &mut model.kind {
-            paths.push((PathKind::Model, checkpoint, *span));
+            let file = (!is_score_given(checkpoint)).then_some(span.file);
+            paths.push(GraphPath { kind: PathKind::Model, path: checkpoint, file });
         }
     }
     paths
 }
 
-/// The entries of `score=`. One that names no file keeps the kind of the list.
-fn score_entries(list: &str) -> Vec<(PathKind, String)> {
+fn is_share(source: &str) -> bool {
+    source.parse::<f64>().is_ok()
+}
+
+/// The entries of `score=`, each with the kind of its path if it has one.
+fn score_entries(list: &str) -> Vec<(Option<PathKind>, String)> {
     // The path of an existing file may contain commas, and is then not split into entries.
     let (file, function) = split_suffix(PathKind::Code, list);
     if !function.contains(',') && Path::new(file).is_file() {
-        return vec![(PathKind::Code, list.into())];
+        return vec![(Some(PathKind::Code), list.into())];
     }
 
     let with_kind = |entry: ScoreEntry| match entry {
-        ScoreEntry::Python(function) => (PathKind::Code, function),
-        ScoreEntry::Model(path) => (PathKind::Model, path),
-        other => (PathKind::Scores, other.text().into()),
+        ScoreEntry::Python(function) => (Some(PathKind::Code), function),
+        ScoreEntry::Model(path) => (Some(PathKind::Model), path),
+        other => (None, other.text().into()),
     };
     ScoreEntry::list(list).into_iter().map(with_kind).collect()
 }

@@ -161,19 +161,18 @@ impl Program {
         let load = |path: &str| self.imported_text(path);
         let request = Request { name: &self.name, text: &self.text, overrides: &[], load: &load };
         let mut paths = PathResolver::new(self);
-        let (overrides, lowered) = self.lower(request, &mut paths);
+        let (overrides, mut lowered) = self.lower(request, &mut paths);
+        if let (Some(graph), Some(_)) = (&lowered.graph, lowered.task) {
+            let changed_base = example_defaults::changed_base(&lowered, &self.folder, || compile::lower(&request));
+            lowered.diagnostics.extend(example_defaults::example_reward(graph).into_iter().chain(changed_base));
+        }
+        paths.finish(&mut lowered);
 
         // A stored run does not tell the user's overrides from those that were added here.
         let given =
             if self.is_stored { vec![] } else { Vec::from_iter(self.params.iter().map(|(name, _)| name.as_str())) };
         let mut compiled = compile::lint(lowered, &Request { overrides: &overrides, ..request }, &given);
         compiled.diagnostics.retain(|d| !rlhf_lang::lint::is_editor_only(d));
-        if let (Some(graph), Some(_)) = (&compiled.graph, compiled.task) {
-            let changed_base = example_defaults::changed_base(&compiled, &self.folder, || compile::lower(&request));
-            compiled.diagnostics.extend(example_defaults::example_reward(graph).into_iter().chain(changed_base));
-        }
-
-        paths.finish(&mut compiled);
         if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
             python_objects::locate(graph, objects);
         }

@@ -134,5 +134,5 @@ fn chat_names_what_it_cannot_reproduce() {
     let scene = Scene::new();
     train_with_prompt(&scene, r#"chat("Q: " + question, system: question)"#);
     let (_, err) = ask(&scene, &["run"]);
-    assert!(err.contains("Q: {question}") && err.contains("system message varied by row"), "{err}");
+    assert!(err.contains("Q: {question}") && err.contains("system message varied"), "{err}");
 }

@@ -203,8 +203,10 @@ fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: 
         if let Some(before) = manifest.params.get(name).filter(|before| *before != now) {
             let [before, now] = [before, now].map(program::given);
             // An earlier version may have recorded a path as it was typed, or in another spelling.
-            let is_as_typed = param.source().is_none() && program.params.contains(&(name.clone(), before.clone()));
-            let is_same_path = is_as_typed || paths::name_same_files(&before, &now, &program.folder);
+            let is_same_path = match param.source() {
+                Some(_) => paths::name_same_files(&before, &now, &program.folder),
+                None => program.params.contains(&(name.clone(), before.clone())),
+            };
             if !is_same_path && !secrets::is_same_setting(param, &before, &now) {
                 changes.push(format!("`{name}` was {before} and is {now}"));
             }

@@ -72,7 +72,7 @@ pub(super) fn prompt_notices(stored: &Graph, current: &Graph) -> Vec<String> {
         .filter(|call| earlier.iter().any(|other| other.name == call.name) && !earlier.contains(call));
     let notice = |call: PromptSettings| {
         format!(
-            "this version of rlhf gives `{}` the system message and the options of the task's prompt; so far in this run it lacked them",
+            "this version of rlhf gives `{}` all settings of the task's prompt; so far in this run it lacked some",
             call.name
         )
     };

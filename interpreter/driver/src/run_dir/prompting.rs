@@ -109,7 +109,7 @@ impl Prompting {
 }
 
 fn varying(part: &str) -> String {
-    format!("the run's {part} varied by row, and is left out")
+    format!("the run's {part} varied, and is left out")
 }
 
 /// The call whose prompts represent a model. An evaluation's comes first, since training may add hints. A model that
@@ -263,7 +263,7 @@ fn text_pattern(graph: &Graph, prompt: ExprRef) -> Option<String> {
                 }
             }
             (Op::OnText(TextOp::Concat), &[first, second]) => pending.extend([second, first]),
-            (Op::OnText(TextOp::System | TextOp::Reply) | Op::Select, &[_, inner, ..])
+            (Op::OnText(TextOp::System | TextOp::Reply), &[_, inner, ..])
             | (Op::OnText(_) | Op::Restrict(_), &[inner, ..]) => pending.push(inner),
             _ => pieces.push("{…}".into()),
         }
