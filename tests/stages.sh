@@ -66,9 +66,9 @@ long_dry() {
     tests/dry/build "$target/dry"
     tests/gpu/build "$target/tmp/gpu"
     "$RLHF_PYTHON" tests/dry/versions.py "$LIBTORCH" "$target/dry" "$target/tmp/gpu"
-    bench/dry --others --check
+    bench/dry --one-machine --check
 }
-long_dry_large() { bench/dry --large --plain --check; }
+long_dry_large() { bench/dry --large --check; }
 long_budgets() { bench/dry --budgets; }
 long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" --player agent; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }

@@ -18,7 +18,7 @@ from .run import Outcome, run, run_alone
 
 USAGE = """bench/dry PROGRAM [name=value…] --model [PARAM=]MODEL… [options] [-- flags of rlhf run]
        bench/dry --job NAME [name=value…] [options] [-- flags of rlhf run]
-       bench/dry --all|--large|--plain|--others [options]
+       bench/dry --all|--large|--one-machine [options]
        bench/dry --budgets [--card CARD]"""
 
 DESCRIPTION = """Runs a program at real model sizes on the dry card, a GPU that only counts. It shows launches, host syncs,
@@ -88,8 +88,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--job", action="append", choices=JOBS, metavar="NAME", default=[], help="a job of the list below; repeatable")
     add("--all", action="store_true", help="all jobs")
     add("--large", action="store_true", help="the jobs on several machines")
-    add("--plain", action="store_true", help="the jobs without flags for their placement")
-    add("--others", action="store_true", help="the jobs that are neither large nor plain")
+    add("--one-machine", action="store_true", help="the other jobs")
     add("--budgets", action="store_true", help="hold launches, syncs and steps to their limits, on all cards")
     add(
         "--check",
@@ -145,7 +144,7 @@ def split_flags(arguments: list[str]) -> tuple[list[str], list[str]]:
 
 
 def is_chosen(job: Job, options: argparse.Namespace) -> bool:
-    in_its_group = options.large if job.nodes > 1 else options.plain if job.is_plain else options.others
+    in_its_group = options.large if job.nodes > 1 else options.one_machine
     return bool(options.all or in_its_group)
 
 
