@@ -446,7 +446,7 @@ class Program:
         if kind == "sampled":
             self.generate("demo", f"generate(policy, {prompt})[W: ..3]")
         else:
-            example = "prompt, completion" if self.get("trl_forms") else f"{prompt}, shown"
+            example = "demos.prompt, completion" if self.get("trl_forms") else f"{prompt}, shown"
             example += f", end: {self.get('answer_end')}" if self.get("answer_end") else ""
             self.before_training.append(f"demo = answer({example})[W: ..{2400 if kind == 'long' else 24}]")
             self.forward("demo_logp", "logp(policy, demo)")

@@ -90,6 +90,7 @@ impl Sema<'_> {
             return self.input(name, span);
         }
         if env.columns
+            && !self.is_imported_prompt(name, env)
             && let Some(column) = self.column(name, span)
         {
             let def = self.graph.expr(column).span;

@@ -142,3 +142,10 @@ fn prompt_of_a_judge_gets_no_settings() {
     });
     assert_eq!(Vec::from_iter(min_tokens), [12, 0]);
 }
+
+#[test]
+fn prompt_of_the_task_wins_over_a_column_of_other_data() {
+    let program =
+        program("prompt").replace("[B: 4]", "[B: 4], demos[C: 2]") + "\ndata demos = csv(\"a.csv\") { prompt: text }";
+    assert_eq!(sampled(&graph(&program, &["system=MARK"])).0, ["MARK"]);
+}

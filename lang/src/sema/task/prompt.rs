@@ -10,7 +10,7 @@ use crate::source::Span;
 impl Sema<'_> {
     /// The value of a task's function or column. Those named `prompt` or `…_prompt` are its prompts.
     pub(crate) fn as_task_value(&self, name: &str, val: Val) -> Val {
-        let Some(prompt) = self.as_prompt(&val).filter(|_| name == "prompt" || name.ends_with("_prompt")) else {
+        let Some(prompt) = self.as_prompt(&val).filter(|_| is_prompt_name(name)) else {
             return val;
         };
         // Under `trl: plain`, a column of chats wraps plain texts.
@@ -22,6 +22,13 @@ impl Sema<'_> {
             sets_thinking: false,
             ..prompt
         })
+    }
+
+    /// Whether a name is a prompt of the task's rows here. It then wins over a column of the program's own data.
+    pub(crate) fn is_imported_prompt(&self, name: &str, env: &Env) -> bool {
+        is_prompt_name(name)
+            && matches!(self.item(name, env.module), Some(Def::FromTask))
+            && self.datasets().any(|data| Some(data.span.file) == self.task_file())
     }
 
     /// The value of an unqualified column.
@@ -160,4 +167,8 @@ impl Sema<'_> {
             )),
         }
     }
+}
+
+fn is_prompt_name(name: &str) -> bool {
+    name == "prompt" || name.ends_with("_prompt")
 }
