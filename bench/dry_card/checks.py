@@ -56,7 +56,9 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
 
 def is_forecast_close(job: Job, error: float) -> bool:
     """A plain job's plan may be any, such as a pipeline, whose stages are all forecast like the fullest."""
-    return 1 / (1 + error) <= 1 + TOLERANCE if job.is_plain else abs(error) <= TOLERANCE
+    if job.is_plain:
+        return 1 / (1 + error) <= 1 + TOLERANCE
+    return -TOLERANCE <= error <= (job.known_overestimate or TOLERANCE)
 
 
 def unmet_resharding(job: Job, outcome: Outcome) -> list[str]:

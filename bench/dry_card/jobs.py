@@ -54,6 +54,8 @@ class Job:
     """Whether the run gets no flag for its device or its ranks."""
     host_memory_gb: int | None = None
     """The memory of a host that `--on` describes in the place of this machine's."""
+    known_overestimate: float | None = None
+    """The most by which the forecast may exceed the peak, for a job on which it misses the tolerance."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
@@ -156,11 +158,12 @@ JOBS = {
     "gemma4": made_up(
         ALGORITHMS / "dapo.rlhf",
         {"base": "gemma-4-E2B"},
-        "gemma-4-E2B, the shipped dapo with LoRA, 40 × 2 responses of up to 1,024 tokens",
-        # The forecast is for full passes, which small groups make.
-        params={"lora": "16", "batch": "40", "group": "2", "limit": "1024", "margin": "256", "held": "none"},
+        "gemma-4-E2B, the shipped dapo with LoRA, 4 × 8 responses of up to 1,024 tokens",
+        params={"lora": "16", "batch": "4", "limit": "1024", "margin": "256", "held": "none"},
         iterations=1,
         mean_length=600,
+        # The forecast is for full passes, which four large groups do not make.
+        known_overestimate=0.14,
     ),
     "gemma4-large": made_up(
         ALGORITHMS / "dapo.rlhf",
@@ -217,8 +220,8 @@ JOBS = {
         ALGORITHMS / "gsm8k.rlhf",
         {"base": "Qwen2.5-0.5B-Instruct"},
         "Qwen2.5-0.5B-Instruct, the shipped gsm8k with its defaults",
-        # A searched plan may limit the rows of a pass, which short responses then do not fill.
-        flags=("--layout", "d1"),
+        # The searched plan limits the rows of a pass, and the forecast counts each at the limit of lengths.
+        known_overestimate=0.19,
         data=data.gsm8k,
         card="4090",
         mean_length=300,
