@@ -389,6 +389,7 @@ fn row_rule_inputs<'a>(
         loads.collect::<Vec<_>>(),
         (calls.collect::<Vec<_>>(), &view.filters),
         rule::nones::parses(graph),
+        rule::plain_form::given_form(graph).is_some(),
     )
 }
 

@@ -10,6 +10,7 @@ use rlhf_lang::source::Sources;
 
 use super::data_cache::RowLoader;
 use super::rule::overlap::Overlap;
+use super::rule::plain_form::PlainForm;
 use super::rule::{columns, nones, row_count};
 use super::view::View;
 
@@ -17,6 +18,7 @@ use super::view::View;
 pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut Sources) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     let mut overlap = Overlap::new(graph, view);
+    let mut plain_form = PlainForm::default();
     let mut missing_prompts = BTreeMap::new();
 
     for (index, data) in graph.data.iter().enumerate() {
@@ -41,6 +43,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             columns::check_prompts(view, (index, data), rows, &mut null_prompts);
             parses.iter_mut().for_each(|parse| parse.observe(rows));
             overlap.observe(index, rows, &kept);
+            plain_form.observe(data, rows);
             ControlFlow::Continue(())
         });
 
@@ -75,5 +78,6 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
     }
 
     diagnostics.extend(overlap.findings());
+    diagnostics.extend(plain_form.finding(graph));
     diagnostics
 }

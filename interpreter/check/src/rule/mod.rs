@@ -8,6 +8,7 @@ pub mod images;
 pub mod length;
 pub mod nones;
 pub mod overlap;
+pub mod plain_form;
 pub mod python_names;
 pub mod reward;
 mod reward_columns;
