@@ -107,7 +107,13 @@ fn overridden_regions(compiled: &Compiled, param: &Param) -> Vec<Span> {
     let scorers = facts.rewards.iter().map(|reward| reward.span).chain(facts.models.iter().map(|model| model.span));
     let calls =
         scorers.filter(|span| compiled.sources.get(span.file).slice(*span).split('(').next() == Some(&param.name));
-    declarations.map(|item| item.span).chain(uses).chain(calls).chain([param.span]).collect()
+
+    // A learning rate is reported at its whole schedule, such as `warmup(lr, 2)`.
+    let rates = compiled.diagnostics.iter().filter(|found| found.code == Code::LargeStep).filter_map(Diagnostic::span);
+    let schedules = rates.filter(|schedule| param.ty == "float" && uses.clone().any(|name| schedule.contains(name)));
+
+    let regions = declarations.map(|item| item.span).chain(uses.clone()).chain(calls).chain(schedules);
+    regions.chain([param.span]).collect()
 }
 
 /// Returns the param whose DataFrame a file stores: `demos` for `demos-DIGEST.jsonl`.
