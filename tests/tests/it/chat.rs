@@ -127,6 +127,7 @@ fn chat_continues_plain_text_up_to_the_stop_string() {
     train_with_prompt(&scene, &format!("question, stop: \"{stop}\", include_stop: false"));
     assert_eq!(Some(&*ask(&scene, &["run"]).0), whole.split(stop).next());
     assert_eq!(ask(&scene, &["run", "--stop="]).0, whole);
+    assert_eq!(ask(&scene, &["run", r"--stop=\n"]), ask(&scene, &["run", "--stop=\n"]));
 }
 
 #[test]

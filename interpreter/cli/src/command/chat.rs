@@ -106,7 +106,8 @@ fn with_flags(mut prompting: Prompting, args: &Chat) -> Result<Prompting> {
         prompting.system = non_empty(args.system.as_slice());
     }
     if !args.stop.is_empty() {
-        prompting.stop = non_empty(&args.stop);
+        // As for `stop=`: a shell passes `\n` on as two characters.
+        prompting.stop = non_empty(&args.stop).iter().map(|stop| stop.replace("\\n", "\n")).collect();
     }
 
     let thinking = args.thinking.as_deref().map(|mode| ("enable_thinking", if mode == "auto" { "" } else { mode }));
