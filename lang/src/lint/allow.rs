@@ -1,7 +1,7 @@
 //! `// allow(M109): reason` silences a rule on its own line or on the next line with code.
 
 use super::RULES;
-use crate::ast::{CommentKind, File};
+use crate::ast::{CommentKind, File, ItemKind};
 use crate::diag::{Code, Diagnostic, Level};
 use crate::overrides::COMMAND_LINE;
 use crate::source::{FileId, Source, Sources, Span};
@@ -38,6 +38,8 @@ pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>
 
     let source = sources.get(file.id);
     let has_errors = diagnostics.iter().any(|d| d.level == Level::Error && d.is_language_error());
+    let has_task =
+        file.items.iter().any(|item| matches!(&item.kind, ItemKind::Use(import) if import.names_shipped_task()));
 
     let mut kept = vec![];
     for diagnostic in diagnostics {
@@ -67,7 +69,9 @@ pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>
         let is_exempt = comment.code == Code::LengthWeightedLoss || comment.is_retired();
         // Graph rules do not run after errors, and some rules run only after compiling.
         let may_be_needed = has_errors || RULES.iter().any(|r| r.code == comment.code && r.is_reported_later());
-        if !comment.used && !is_exempt && !may_be_needed {
+        // M121 is about calls, and a score may be a call in one task and an expression in another.
+        let depends_on_task = comment.code == Code::UnusedReward && has_task;
+        if !comment.used && !is_exempt && !may_be_needed && !depends_on_task {
             kept.push(
                 Diagnostic::warning(
                     Code::UselessAllow,

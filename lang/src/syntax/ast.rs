@@ -107,6 +107,13 @@ pub struct Use {
     pub names: Vec<Name>,
 }
 
+impl Use {
+    /// Whether the path is one like `task.sums`.
+    pub(crate) fn names_shipped_task(&self) -> bool {
+        matches!(&self.path, UsePath::Dotted(path) if path.len() == 2 && path[0].text == "task")
+    }
+}
+
 /// `param name: ty in range = default`
 #[derive(Clone, Debug)]
 pub struct Param {

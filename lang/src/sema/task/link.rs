@@ -23,7 +23,7 @@ impl Sema<'_> {
     /// Whether an import of the program names its task: `task.sums`, or a file from which it takes the step's rows.
     pub(crate) fn names_task(&self, import: &Use) -> bool {
         match &import.path {
-            UsePath::Dotted(path) => path.len() == 2 && path[0].text == "task",
+            UsePath::Dotted(_) => import.names_shipped_task(),
             UsePath::File(..) => import.names.iter().any(|name| self.is_stepped_over(name)),
         }
     }
