@@ -120,6 +120,7 @@ class Paths(Scene):
             "task=absent.rlhf",
             "group=1",
             "bits=4",
+            "lr=0.01",
             "image_tokens=64",
             "system=system.txt",
         ]:
@@ -141,6 +142,18 @@ class Paths(Scene):
 
         self.assertIn("of the task", Path("run/samples.jsonl").read_text())
         self.assertNotIn("of the task", Path("run/eval-rows/0.jsonl").read_text())
+
+    def test_plain_form_is_named_on_rows_of_messages(self):
+        write_rows("chats.jsonl", [{"prompt": [{"role": "user", "content": f"{n}+1="}]} for n in range(4)])
+        words = ["grpo", "base=./model", "score=reward.py:length", "form=plain"]
+        self.assertIn("L002", [found["code"] for found in diagnostics(*words, "prompts=chats.jsonl")])
+        self.assertNotIn("L002", [found["code"] for found in diagnostics(*words, "prompts=mine.csv")])
+
+    def test_reward_that_a_method_only_reports_gets_no_warning(self):
+        for program in ["opsd", "ttrl"]:
+            for words in [[], ["score=reward.py:length"]]:
+                codes = {found["code"] for found in diagnostics(program, "base=./model", *words)}
+                self.assertFalse(codes & {"M121", "L008"}, (program, words))
 
     def test_ppo_warns_if_a_reward_changes_its_base(self):
         shutil.copytree("model", "runs/sft/policy")

@@ -115,3 +115,26 @@ fn is_shipped_program(current: &Program, stored: &Program) -> bool {
         && (was_embedded || is_in_algorithms(stored))
         && rlhf_shipped::is_unedited(&current.stem, &current.text)
 }
+
+#[cfg(test)]
+mod tests {
+    use rlhf_lang::compile::{Request, compile};
+
+    use super::*;
+
+    fn grpo(setting: &str, value: &str) -> Graph {
+        let text = crate::program::shipped("grpo").expect("a shipped program");
+        let overrides = [(setting.into(), value.into())];
+        compile(&Request { name: "grpo.rlhf", text, overrides: &overrides, load: &|_| None }).graph.expect("no errors")
+    }
+
+    #[test]
+    fn prompt_notices_name_a_call_whose_settings_have_changed() {
+        let stored = grpo("steps", "3");
+        assert!(prompt_notices(&stored, &grpo("steps", "4")).is_empty());
+
+        for current in [grpo("thinking", "false"), grpo("top_k", "5")] {
+            assert!(prompt_notices(&stored, &current).iter().any(|notice| notice.contains("`roll`")));
+        }
+    }
+}
