@@ -105,8 +105,7 @@ fn chat_takes_the_system_message_and_options_of_the_run() {
 
     // Runs of earlier versions have no record.
     std::fs::remove_file(scene.path("run/prompting.json")).expect("it was written");
-    let (answer, err) = ask(&scene, &["run/policy"]);
-    assert!(answer == expected && err.contains(r#"system message "Add.""#), "{err}");
+    assert_eq!(ask(&scene, &["run/policy"]).0, expected);
 }
 
 #[test]
@@ -115,7 +114,10 @@ fn chat_keeps_the_rows_system_message_without_the_data() {
     let expected = train_with_prompt(&scene, "turns");
     std::fs::remove_file(scene.path("rows.jsonl")).expect("it was written");
     let (answer, err) = ask(&scene, &["run"]);
-    assert!(answer == expected && err.contains(r#"system message "Add.""#), "{err}");
+    assert!(answer == expected && !err.contains("prompting"), "{err}");
+
+    let (_, _, err) = run_with_input(&scene, &mut scene.command(&["chat", "run"]), "");
+    assert!(err.contains(r#"system message "Add.""#), "{err}");
 }
 
 #[test]

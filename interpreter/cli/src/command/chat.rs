@@ -24,7 +24,9 @@ pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
     let of_run = SavedModel::find(Path::new(&name)).ok().and_then(|model| Prompting::of(&model));
     let prompting = with_flags(of_run.clone().unwrap_or_default(), args)?;
-    if let Some(of_run) = of_run.filter(|of_run| *of_run != Prompting::default()) {
+    // A program starts this command for each answer, and is told only of prompts that cannot be reproduced.
+    let is_announced = !args.json || !prompting.caveats.is_empty();
+    if let Some(of_run) = of_run.filter(|of_run| is_announced && *of_run != Prompting::default()) {
         let origin = if of_run == prompting { "as the run did" } else { "with your changes" };
         output::err(&format!("prompting {origin}: {}\n", prompting.summary()));
     }
