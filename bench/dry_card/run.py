@@ -16,6 +16,9 @@ from .jobs import Job
 from .log import RankLog, read_logs
 from .models import Json, read_json, response_tokens, write_model
 
+# Compiling the kernels takes about 10 s, which is 2 % of this.
+SHORT_ITERATION_SECONDS = 500
+
 
 @dataclass(frozen=True)
 class Forecast:
@@ -103,7 +106,14 @@ def run_alone(job: Job, folder: Path) -> Iterator[Outcome]:
     for rank in (rank + job.nodes * job.gpus if rank < 0 else rank for rank in job.only_ranks):
         own = folder / f"rank-{rank}"
         # With one thread, all of the host's work is in the time of the thread that drives the GPU.
-        outcome = launch(job, folder, [*words, "--plan", str(plan), "--only-rank", str(rank), "--threads", "1"], own)
+        alone = [*words, "--plan", str(plan), "--only-rank", str(rank), "--threads", "1"]
+        kernels = compiled_kernels()
+        outcome = launch(job, folder, alone, own)
+        # A machine compiles a kernel once. In a short iteration, those seconds would pass for the host's usual work.
+        if compiled_kernels() != kernels and forecast["seconds"] < SHORT_ITERATION_SECONDS:
+            shutil.rmtree(own)
+            outcome = launch(job, folder, alone, own)
+
         counts = own / f"run/ranks/{rank}.counts.json"
         yield replace(
             outcome,
@@ -111,6 +121,10 @@ def run_alone(job: Job, folder: Path) -> Iterator[Outcome]:
             ranks=[replace(log, gpu=rank) for log in outcome.ranks],
             only_rank=OnlyRank(rank, forecast["seconds"], read_json(counts) if counts.is_file() else {}),
         )
+
+
+def compiled_kernels() -> set[Path]:
+    return set(Path(os.environ["RLHF_KERNELS"]).glob("*"))
 
 
 def write_inputs(job: Job, folder: Path) -> list[str]:
