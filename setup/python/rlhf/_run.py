@@ -3,6 +3,7 @@
 import atexit
 import json
 import os
+import re
 import signal
 import sys
 import threading
@@ -25,6 +26,8 @@ EVENTS: dict[str, type[Event]] = {
 }
 #: Escalating signals: the first saves and ends a run, the second ends it without saving, the third kills it.
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
+#: A warning may quote a response, which a terminal must not obey.
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 @final
@@ -57,7 +60,7 @@ class Run:
 
         self._echo = threading.Thread(target=self._read_stderr, kwargs={"quiet": quiet}, daemon=True)
         self._echo.start()
-        threading.Thread(target=self._read_events, daemon=True).start()
+        threading.Thread(target=self._read_events, kwargs={"quiet": quiet}, daemon=True).start()
         atexit.register(self.stop)
 
     def __iter__(self) -> Iterator[Event]:
@@ -132,7 +135,7 @@ class Run:
     def _failure(self) -> Exception:
         return failure(self.diagnostics, self._process.returncode, "".join(self._stderr))
 
-    def _read_events(self) -> None:
+    def _read_events(self, *, quiet: bool) -> None:
         assert self._process.stdout
         with self._process.stdout as lines:
             for line in lines:
@@ -142,6 +145,8 @@ class Run:
                     event: Event = parse(EVENTS[fields["event"]], fields)
                     if isinstance(event, Diagnostic):
                         self.diagnostics.append(event)
+                        if quiet and event.level == "warning":
+                            _print_to_stderr(_CONTROL_CHARACTERS.sub("\ufffd", f"{event}\n"))
                     if self._view:
                         self._view.directory = self.dir if "dir" in fields else self._view.directory
                         self._view.diagnostics = self.diagnostics
@@ -167,5 +172,9 @@ class Run:
                 if self._view:
                     self._view.add_line(self._stderr[-1])
                 elif not quiet:
-                    with suppress(OSError, ValueError):  # a closed stream must not keep the pipe from draining
-                        print(self._stderr[-1], end="", file=sys.stderr, flush=True)
+                    _print_to_stderr(self._stderr[-1])
+
+
+def _print_to_stderr(text: str) -> None:
+    with suppress(OSError, ValueError):  # a closed stream must not keep the pipes from draining
+        print(text, end="", file=sys.stderr, flush=True)
