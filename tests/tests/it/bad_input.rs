@@ -11,7 +11,7 @@ data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model policy = causal(base, dtype: f32, optim: adamw(1e-3))
 step over sums[B: 2], iterations: 1 {
   roll = generate(policy, chat(question), temperature: 1)[G: 2, T: ..4]
-  r    = if contains(roll.text, answer) then 1 else 0
+  r    = if roll.text == answer then 1 else 0
   train policy {
     minimize -mean(mean((r - clip) * logp(policy, roll), T), [B, G])
   }
@@ -70,9 +70,8 @@ fn without_model_file(file: &str) -> Scene {
 fn with_reward(options: &str, script: &str) -> Scene {
     let declared = format!("reward points(response: text) -> float = python(\"reward.py:score\"{options})\nstep over");
     let scene = scene();
-    let text = PROGRAM
-        .replace("step over", &declared)
-        .replace("if contains(roll.text, answer) then 1 else 0", "points(roll.text)");
+    let text =
+        PROGRAM.replace("step over", &declared).replace("if roll.text == answer then 1 else 0", "points(roll.text)");
     scene.write("p.rlhf", &text);
     scene.write("reward.py", script);
     scene
@@ -108,7 +107,7 @@ fn unknown_name_suggests_the_nearest_name() {
 #[test]
 fn unknown_column_lists_the_available_columns() {
     let scene = edited("answer: text }", "anser: text }");
-    scene.write("p.rlhf", &scene.read("p.rlhf").replace("roll.text, answer", "roll.text, anser"));
+    scene.write("p.rlhf", &scene.read("p.rlhf").replace("== answer", "== anser"));
     let words = ["`sums.jsonl` has no column `anser`", "`answer`", "p.rlhf:3:"];
     assert_fails(&scene, &[], &words);
 }
