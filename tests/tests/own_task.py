@@ -217,7 +217,8 @@ class Files(Case):
         for more in [], ["base=model"]:
             self.assertIn("--iterations 0", command("eval", "grpo.rlhf", *more).stderr)
         self.assertEqual(
-            json.loads(command("run", "dpo", "--help", "--json").stdout), {"sources": {"pairs": "data", "held": "data"}}
+            json.loads(command("run", "dpo", "--help", "--json").stdout),
+            {"sources": {"pairs": "data", "held": "data", "measure": "reward"}},
         )
 
 

@@ -41,8 +41,8 @@ pub use format::{DataFormat, listed_paths};
 pub use functions::{Builtin, Reduce, TextOp, Unary};
 pub use inspection::{Assertion, Binding, BoundValue, Inspection, LossTerm};
 pub use model::{
-    Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward, RewardSource,
-    Rounding, Thoughts, header_variables,
+    Agent, Base, Dtype, HELD_MEASURE, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward,
+    RewardSource, Rounding, Thoughts, header_variables,
 };
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};

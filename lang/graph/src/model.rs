@@ -332,6 +332,15 @@ pub struct PythonOptions {
     /// Whether `otherwise` also replaces a result of none. True if the command line sets it for a `score`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces_none: bool,
+    /// True for `otherwise: worst`: a failed call gets the worst score of its batch, if that is worse than 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_as_worst: bool,
+    /// The weight of the reward in a task's `score`, unless it is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weight: Option<f64>,
+    /// Whether `completions` and `prompts` are lists of messages even where the row's prompt is text.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub messages: bool,
 }
 
 /// The place of a thought in the turns that an environment or a reward gets.
@@ -439,3 +448,6 @@ pub fn header_variables(value: &str) -> impl Iterator<Item = (Range<usize>, &str
         LazyLock::new(|| Regex::new(r"\$\{(\w+)\}|\$(\w+)").expect("the pattern is a valid constant"));
     VARIABLE.find_iter(value).map(|variable| (variable.range(), variable.as_str().trim_matches(['$', '{', '}'])))
 }
+
+/// The metric of `measure=`, which leads the summary of a run.
+pub const HELD_MEASURE: &str = "held_measure";

@@ -62,6 +62,7 @@ impl Sema<'_> {
 
         let mut metrics = vec![];
         self.statements(&eval.body, &mut env, &mut metrics, None);
+        self.log_measure(eval);
         metrics.extend(self.take_score_metrics());
         self.graph.evals.push(Eval { every: every.unwrap_or(1), metrics, span });
         self.close_body(env);

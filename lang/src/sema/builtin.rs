@@ -392,7 +392,7 @@ impl Sema<'_> {
     }
 
     /// Lowers `at_last(x, T)`, which places `x` on the last token of each response or step.
-    fn at_last(&mut self, (x, at): (ExprRef, Span), axis: AxisId, span: Span) -> Option<ExprRef> {
+    pub(crate) fn at_last(&mut self, (x, at): (ExprRef, Span), axis: AxisId, span: Span) -> Option<ExprRef> {
         if self.ty(x).axes.contains(&axis) {
             let quoted = self.quote(at);
             let tokens = self.axis_name(axis);

@@ -6,6 +6,7 @@ use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
 use crate::source::Span;
 
 use super::args::{optional, required};
+use super::settings::SettingsBuiltin;
 use super::{CallSite, Def, Env, LocalKind, PRELUDE, Sema, Val, describe, nearest};
 
 /// Bindings of a signature's axis names in one call.
@@ -29,6 +30,7 @@ impl Sema<'_> {
         self.record_callee(callee, env.module);
 
         if let Some(first) = axes.first()
+            && !matches!(item, Some(Def::Builtin(SettingsBuiltin::RewardParts)))
             && !matches!(
                 builtin,
                 Some(
@@ -41,8 +43,9 @@ impl Sema<'_> {
             )
         {
             return self.fail(
-                Diagnostic::error(Code::AxisBracket, first.span, format!("`{name}` introduces no axis"))
-                    .help("only `generate`, `answer`, `split`, `latest` and `logp` take an axis bracket"),
+                Diagnostic::error(Code::AxisBracket, first.span, format!("`{name}` introduces no axis")).help(
+                    "only `generate`, `answer`, `split`, `latest`, `logp` and `reward_parts` take an axis bracket",
+                ),
             );
         }
 
@@ -53,8 +56,13 @@ impl Sema<'_> {
             }
             (Some(Def::Reward(reward)), _) => self.reward_call(reward, span, callee, args, env).map(Val::Expr),
             (Some(Def::Score), _) => self.task_score(span, callee, args, env, None),
-            (Some(Def::WithKl), _) => self.with_kl(span, callee, args, env),
-            (Some(Def::HasAdapter), _) => self.has_adapter(span, callee, args),
+            (Some(Def::Builtin(builtin)), _) => match builtin {
+                SettingsBuiltin::WithKl => self.with_kl(span, callee, args, env),
+                SettingsBuiltin::HasAdapter => self.has_adapter(span, callee, args),
+                SettingsBuiltin::RewardParts => self.reward_parts(span, callee, args, axes, env),
+                SettingsBuiltin::RewardWeights => self.reward_weights(span, callee, args, env),
+                SettingsBuiltin::AtTurns => self.at_turns(span, callee, args, env),
+            },
             (Some(Def::Poison), _) => None,
             (Some(_), _) => {
                 self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")))

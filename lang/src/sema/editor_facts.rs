@@ -51,7 +51,7 @@ impl Sema<'_> {
                 None => NameKind::Unknown,
             },
             Def::Fn { .. } | Def::FromTask | Def::Score => NameKind::Function,
-            Def::WithKl | Def::HasAdapter => return self.record(span, None, NameKind::Builtin),
+            Def::Builtin(_) => return self.record(span, None, NameKind::Builtin),
             // A setting is recorded once it has a value.
             Def::Setting => return,
             Def::Poison => NameKind::Unknown,

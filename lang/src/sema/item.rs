@@ -54,6 +54,7 @@ impl Sema<'_> {
             self.evaluations(PROGRAM);
         }
         self.task_evaluations();
+        self.evaluate_measure();
         self.note_rewards_in_data();
 
         self.report_unknown_params();

@@ -9,6 +9,7 @@ use crate::graph::{DataId, ModelId, RewardId, StateId};
 use crate::source::{Source, Span};
 use crate::syntax::library::Library;
 
+use super::settings::SettingsBuiltin;
 use super::{PROGRAM, Sema, nearest};
 
 /// The definition that an item's name resolves to.
@@ -30,10 +31,8 @@ pub(crate) enum Def {
     FromTask,
     /// The task's `score`, as a callee.
     Score,
-    /// The built-in `with_kl`.
-    WithKl,
-    /// The built-in `has_adapter`.
-    HasAdapter,
+    /// A built-in function that exists only with `std.settings`.
+    Builtin(SettingsBuiltin),
     /// An item whose error is already reported.
     Poison,
 }
@@ -267,7 +266,7 @@ impl Sema<'_> {
     /// The definition of a name that `importer` imports from `module`. Reports a missing one.
     fn exported(&mut self, importer: usize, module: usize, name: &Name) -> Def {
         // A library re-exports its imports.
-        if let Some((def @ (Def::Fn { .. } | Def::Setting | Def::WithKl), _)) =
+        if let Some((def @ (Def::Fn { .. } | Def::Setting | Def::Builtin(_)), _)) =
             self.modules[module].names.get(&name.text)
         {
             return def.clone();

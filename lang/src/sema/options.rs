@@ -10,7 +10,8 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::DataFormat;
 use crate::overrides::Override;
 
-use super::{Def, Sema, nearest};
+use super::task::measure::MEASURE;
+use super::{Def, PROGRAM, Sema, nearest};
 
 /// The options of data sources. Any other name after a dataset's is a column.
 const DATA_OPTIONS: [&str; 3] = ["split", "config", "trl"];
@@ -76,7 +77,12 @@ impl Sema<'_> {
             }
 
             let declared = Vec::from_iter(data.columns.iter().map(|column| column.name.text.as_str()));
-            let has_reward = self.replaceable_sources().iter().any(|source| source.keyword == "reward");
+            let is_called =
+                |name: &str| name != MEASURE || self.override_of(name).is_some() || self.item(name, PROGRAM).is_some();
+            let has_reward = self
+                .replaceable_sources()
+                .iter()
+                .any(|source| source.keyword == "reward" && is_called(&source.name.text));
             let is_typo = nearest(column, declared.iter().copied().chain(DATA_OPTIONS)).is_some();
             let has_trl_option =
                 matches!(&data.source.kind, ExprKind::Call { args, .. } if labelled(args, "trl").is_some());

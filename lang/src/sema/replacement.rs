@@ -8,6 +8,7 @@ use crate::graph::{Const, Data, DataFormat, ExprRef, NO_DATA, Reward, RewardSour
 use crate::source::Span;
 
 use super::args::required;
+use super::task::measure::MEASURE;
 use super::{PROGRAM, Sema};
 
 /// The name and the keyword of an item whose source can be replaced.
@@ -43,17 +44,21 @@ impl Sema<'_> {
             sources.push(Replaceable { name, keyword, columns: columns.cloned().collect() });
         }
 
-        // The training rows, `held` and `score` can be replaced even if the task does not declare them under these names.
+        // The training rows, `held`, `score` and `measure` can be replaced even if the task does not declare them under these names.
         if let Some(task) = &self.task {
             let has_score = self.item("score", PROGRAM).is_some() || self.task_definition("score").is_some();
             let shared = [
                 (task.imported_rows.as_deref(), "data"),
                 (Some("held"), "data"),
                 (has_score.then_some("score"), "reward"),
+                (Some(MEASURE), "reward"),
             ];
             for (name, keyword) in shared {
                 if let Some(name) = name.filter(|name| sources.iter().all(|known| known.name.text != *name)) {
-                    let span = self.item_at(name, PROGRAM).map_or(task.rows.name.span, |(_, span)| span);
+                    // The measure has no declaration in any text.
+                    let argument = self.override_of(name).filter(|_| name == MEASURE).map(|given| given.span);
+                    let declaration = self.item_at(name, PROGRAM).map(|(_, span)| span);
+                    let span = argument.or(declaration).unwrap_or(task.rows.name.span);
                     sources.push(Replaceable { name: Name { text: name.into(), span }, keyword, columns: vec![] });
                 }
             }

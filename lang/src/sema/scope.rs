@@ -164,7 +164,7 @@ impl Sema<'_> {
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a dataset, not a value"))
                     .help("use its columns by name inside `step over` and `eval … over`"),
             ),
-            Def::Reward(_) | Def::Fn { .. } | Def::Score | Def::WithKl | Def::HasAdapter => self.fail(
+            Def::Reward(_) | Def::Fn { .. } | Def::Score | Def::Builtin(_) => self.fail(
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
                     .help(format!("as in `{name}(…)`")),
             ),

@@ -20,6 +20,16 @@ pub(crate) struct Settings {
     evaluating: Vec<String>,
 }
 
+/// The built-in functions that exist only with `std.settings`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum SettingsBuiltin {
+    WithKl,
+    HasAdapter,
+    RewardParts,
+    RewardWeights,
+    AtTurns,
+}
+
 impl Sema<'_> {
     /// Loads `std.settings`, `std.task` or a shipped task, and returns the module's index. `self.load` is asked first,
     /// since a stored run keeps the copies that it started with.
@@ -135,11 +145,14 @@ impl Sema<'_> {
     /// A built-in function that exists only with `std.settings`.
     pub(super) fn settings_builtin(&self, name: &str) -> Option<Def> {
         self.settings.module?;
-        match name {
-            "with_kl" => Some(Def::WithKl),
-            "has_adapter" => Some(Def::HasAdapter),
-            _ => None,
-        }
+        Some(Def::Builtin(match name {
+            "with_kl" => SettingsBuiltin::WithKl,
+            "has_adapter" => SettingsBuiltin::HasAdapter,
+            "reward_parts" => SettingsBuiltin::RewardParts,
+            "reward_weights" => SettingsBuiltin::RewardWeights,
+            "at_turns" => SettingsBuiltin::AtTurns,
+            _ => return None,
+        }))
     }
 
     fn define_settings(&mut self, module: usize) {

@@ -238,7 +238,7 @@ impl Sema<'_> {
             vec![required(source_slot), label("timeout"), label("otherwise"), label("workers"), label(secrets_slot)];
         let further_options: &[&str] = match callee.text.as_str() {
             "python" if is_environment => &["turns", "args", "show", "tools", "thoughts", "reward"],
-            "python" => &["args", "thoughts", "columns"],
+            "python" => &["args", "thoughts", "columns", "messages"],
             "agent" if source_slot == "path" => &["turns", "args", "tokens", "thoughts", "roles", "preload"],
             "agent" => &["turns", "args", "tokens", "thoughts", "roles"],
             "openenv" => &["turns", "show", "thoughts"],
@@ -285,6 +285,9 @@ impl Sema<'_> {
         if let Some(expr) = option("columns") {
             reward.options.columns = self.bool_of(expr, &mut env, "columns")?;
         }
+        if let Some(expr) = option("messages") {
+            reward.options.messages = self.bool_of(expr, &mut env, "messages")?;
+        }
         if let Some(expr) = option("show") {
             reward.options.show = Some(self.text_of(expr, &mut env, "show")?);
         }
@@ -325,7 +328,11 @@ impl Sema<'_> {
             Some(expr) => Some(self.real(expr, &mut env, "timeout", (1e-3, 1e9))?),
             None => None,
         };
+        let fails_as_worst = item.result.is_some()
+            && result != Elem::Text
+            && option("otherwise").is_some_and(|expr| self.is_worst(expr));
         let otherwise = match option("otherwise") {
+            Some(_) if fails_as_worst => Some(Const::Float(0.0)),
             Some(expr) if result == Elem::Text => Some(Const::Text(self.text_of(expr, &mut env, "otherwise")?)),
             Some(expr) => Some(Const::Float(self.real(expr, &mut env, "otherwise", (f64::MIN, f64::MAX))?)),
             None => None,
@@ -349,9 +356,18 @@ impl Sema<'_> {
             otherwise,
             workers,
             secrets,
-            options: PythonOptions::default(),
+            options: PythonOptions { fails_as_worst, ..PythonOptions::default() },
             span: item.name.span,
         })
+    }
+
+    /// Whether an option is the keyword `worst`. A param of that name comes first.
+    fn is_worst(&self, option: &Expr) -> bool {
+        match &option.kind {
+            ExprKind::Name(name) => name == "worst" && self.item(name, self.module_of(option.span)).is_none(),
+            ExprKind::Text(text) => text == "worst",
+            _ => false,
+        }
     }
 
     fn reward_type(&mut self, ty: &ast::Type) -> Option<Elem> {

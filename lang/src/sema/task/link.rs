@@ -226,6 +226,7 @@ impl Sema<'_> {
             imported_rows: None,
             added_columns: vec![],
             scoring: Default::default(),
+            is_measured: false,
         })
     }
 

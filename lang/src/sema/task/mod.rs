@@ -4,9 +4,11 @@
 
 mod kl_penalty;
 mod link;
+pub(crate) mod measure;
 mod prompt;
 mod score;
 pub(crate) mod score_list;
+mod score_parts;
 mod unused;
 
 use std::rc::Rc;
@@ -35,6 +37,14 @@ pub(crate) struct Task {
     /// The columns that the task lacks, and that the program imports from the rows which replace the task's.
     pub added_columns: Vec<String>,
     pub scoring: score::Scoring,
+    /// Whether an evaluation has taken `measure=`.
+    pub is_measured: bool,
+}
+
+/// The evaluations of `std.task`, in their order there.
+enum DefaultEvaluation {
+    OfScore,
+    ForMeasure,
 }
 
 impl Sema<'_> {
@@ -115,9 +125,21 @@ impl Sema<'_> {
         };
         let has_score = self.has_own_reward() || self.has_scored() || self.override_value("score").is_some();
         // With `held=`, lower the evaluation even without a score: an error is better than ignoring the rows.
-        if !has_evaluation && (has_score || self.override_value(HELD).is_some()) {
+        let has_unused_rows = self.override_value(HELD).is_some() && self.override_value(measure::MEASURE).is_none();
+        if !has_evaluation && (has_score || has_unused_rows) {
             self.modules[defaults].names.insert(HELD.into(), rows?);
-            self.evaluations(defaults);
+            self.default_evaluation(DefaultEvaluation::OfScore);
+        }
+        Some(())
+    }
+
+    fn default_evaluation(&mut self, which: DefaultEvaluation) -> Option<()> {
+        let file = self.modules[self.task.as_ref()?.defaults].file.clone();
+        let item = file.items.iter().filter(|item| matches!(item.kind, ItemKind::Eval(_))).nth(which as usize)?;
+        if let ItemKind::Eval(eval) = &item.kind
+            && !self.is_left_out(HELD)
+        {
+            self.evaluation(eval, item.span);
         }
         Some(())
     }
@@ -129,6 +151,10 @@ impl Sema<'_> {
             let name = Name { text: "policy".into(), span: self.task.as_ref()?.rows.name.span };
             return Some(self.add_model(&name, kind));
         }
+        self.trained_policy()
+    }
+
+    fn trained_policy(&self) -> Option<ModelId> {
         let mut trained = self.trained.iter().map(|(model, _)| *model);
         trained.find(|model| matches!(self.graph.model(*model).kind, ModelKind::Causal { .. }))
     }

@@ -3,11 +3,13 @@
 //! The score is a weighted sum with one *term* per entry of `score=a,b`, and the weights of `weights=`. A reward may
 //! leave a response unscored; its value is then *none*, which behaves like NaN.
 
+use std::collections::BTreeMap;
+
 use crate::ast::{self, Arg, BinaryOp, ItemKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{
-    Builtin, Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId, RolloutId,
-    Scope, Type,
+    AxisId, Builtin, Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId,
+    RolloutId, Scope, Type,
 };
 use crate::sema::args::{label, required};
 use crate::sema::{Def, Env, PROGRAM, Sema, Val};
@@ -25,6 +27,16 @@ pub(crate) struct Scoring {
     metrics: Vec<Metric>,
     /// During `score(more, before: text)`: the rollout, and the text that its responses continue.
     continued: Option<(RolloutId, ExprRef)>,
+    /// The unweighted terms of each sum so far.
+    pub(super) parts: BTreeMap<ExprRef, Vec<ExprRef>>,
+    /// The axes that `reward_parts` has introduced.
+    pub(super) reward_axes: Vec<AxisId>,
+}
+
+impl Scoring {
+    pub(super) fn weights(&self) -> Vec<f64> {
+        self.terms.iter().flatten().map(|term| term.weight).collect()
+    }
 }
 
 #[derive(Clone)]
@@ -41,7 +53,7 @@ struct TermValue {
 }
 
 #[derive(Clone, Copy)]
-enum Scorer {
+pub(super) enum Scorer {
     /// The task's `fn score`.
     Function((usize, usize)),
     /// The task's environment.
@@ -138,6 +150,7 @@ impl Sema<'_> {
         }
         let terms = self.task.as_ref()?.scoring.terms.clone()?;
 
+        let mut parts = vec![];
         let mut values = vec![];
         for term in &terms {
             let node = match bound {
@@ -146,6 +159,7 @@ impl Sema<'_> {
                 None => Name { text: format!("{}_{}", self.graph.rollout(rollout).name, term.name), span },
             };
             let mut value = self.term_value(term.scorer, rollout, call, &node)?;
+            parts.push(value);
             if terms.len() > 1 {
                 self.log_term(&term.name, value, span);
             }
@@ -158,7 +172,10 @@ impl Sema<'_> {
                 matches!(term.scorer, Scorer::Reward(id) if self.graph.rewards[id.0 as usize].may_leave_unscored());
             values.push(TermValue { value, may_be_none });
         }
-        self.sum_of_scored(&values, span)
+
+        let total = self.sum_of_scored(&values, span)?;
+        self.task.as_mut()?.scoring.parts.insert(total, parts);
+        Some(total)
     }
 
     /// The sum of the terms that are not none, as in TRL. It is none if they all are.
@@ -198,7 +215,13 @@ impl Sema<'_> {
     }
 
     /// Lowers one term of the score to a number per response.
-    fn term_value(&mut self, scorer: Scorer, rollout: RolloutId, call: &Name, node: &Name) -> Option<ExprRef> {
+    pub(super) fn term_value(
+        &mut self,
+        scorer: Scorer,
+        rollout: RolloutId,
+        call: &Name,
+        node: &Name,
+    ) -> Option<ExprRef> {
         let span = call.span;
         let value = match scorer {
             Scorer::Function(function) => {
@@ -255,7 +278,12 @@ impl Sema<'_> {
     /// times, only the first call logs each name.
     fn log_term(&mut self, term: &str, value: ExprRef, span: Span) -> Option<()> {
         let is_evaluation = self.body.as_ref()?.scope != Scope::Step;
-        let name = format!("{}score.{term}", if is_evaluation { "held_" } else { "" });
+        self.log_mean(format!("{}score.{term}", if is_evaluation { "held_" } else { "" }), value, span)
+    }
+
+    /// Logs the mean of a value, unless a metric has that name.
+    pub(super) fn log_mean(&mut self, name: String, value: ExprRef, span: Span) -> Option<()> {
+        let is_evaluation = self.body.as_ref()?.scope != Scope::Step;
         if self.logged.iter().all(|(_, logged, _)| *logged != name) {
             let mean = Op::Reduce { op: Reduce::Mean, axes: self.ty(value).axes.clone(), biased: false };
             let expr = self.emit(mean, vec![value], Type::scalar(Elem::Float), span);
@@ -278,7 +306,11 @@ impl Sema<'_> {
             let keeps_name = entries.len() > 1 || matches!(entry, ScoreEntry::Model(_) | ScoreEntry::LlmJudge);
             let stem = if keeps_name { entry.name() } else { "score".into() };
             let name = Name { text: self.unused_item_name(&stem), span: written_at };
-            terms.push(Term { scorer: self.declare_scorer(entry, &name)?, name: name.text, weight });
+            let scorer = self.declare_scorer(entry, &name)?;
+            if let Scorer::Reward(reward) = scorer {
+                self.graph.rewards[reward.0 as usize].options.weight = (weight != 1.0).then_some(weight);
+            }
+            terms.push(Term { scorer, name: name.text, weight });
         }
         Some(terms)
     }
@@ -337,10 +369,20 @@ impl Sema<'_> {
                 (task_reward.or_else(|| self.reward_item(defaults, "score"))?, Some(source.clone()))
             }
         };
+        self.declare_reward(declared, source, name, "score").map(Scorer::Reward)
+    }
 
+    /// Adds a reward that the `setting` names, with its `source` in place of the declared one.
+    pub(super) fn declare_reward(
+        &mut self,
+        declared: ast::Reward,
+        source: Option<String>,
+        name: &Name,
+        setting: &str,
+    ) -> Option<RewardId> {
         // `score.timeout=…` sets the option of each reward in a list, and `right.timeout=…` that of one.
-        let given = [self.option_overrides("score"), self.option_overrides(&name.text)].concat();
-        let options = self.with_options("score", &declared.source);
+        let given = [self.option_overrides(setting), self.option_overrides(&name.text)].concat();
+        let options = self.with_options(setting, &declared.source);
         let options = self.with_options(&name.text, &options);
         let name =
             Name { text: name.text.clone(), span: if source.is_some() { name.span } else { declared.name.span } };
@@ -352,10 +394,10 @@ impl Sema<'_> {
         reward.options.is_score = true;
         reward.options.replaces_none = given.iter().any(|option| option.ends_with(".otherwise"));
         self.graph.rewards.push(reward);
-        Some(Scorer::Reward(RewardId(self.graph.rewards.len() as u32 - 1)))
+        Some(RewardId(self.graph.rewards.len() as u32 - 1))
     }
 
-    fn reward_item(&self, module: usize, name: &str) -> Option<ast::Reward> {
+    pub(super) fn reward_item(&self, module: usize, name: &str) -> Option<ast::Reward> {
         self.modules[module].file.items.iter().find_map(|item| match &item.kind {
             ItemKind::Reward(reward) if reward.name.text == name => Some(reward.clone()),
             _ => None,

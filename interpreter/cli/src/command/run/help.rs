@@ -48,6 +48,9 @@ fn sources(compiled: &Compiled) -> String {
         ("score", _) if compiled.task.is_some() => {
             "  score=FILE.py:NAME  reward; also a reward model, a URL, `llm_judge`, or several with commas\n".into()
         }
+        ("measure", "reward") if compiled.task.is_some() => {
+            "  measure=FILE.py:NAME  scores held-out responses, and is never trained on\n".into()
+        }
         (name, "data") if columns.is_empty() => format!("  {name}=FILE  your own rows\n"),
         (name, "data") => format!("  {name}=FILE  data with {}\n", columns.join(", ")),
         (name, _) => format!("  {name}=FILE.py:NAME  {keyword}\n"),
