@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_lang::graph::{AxisId, Const, Graph, NodeKind, Op, Param};
+use rlhf_lang::graph::{AxisId, AxisSize, Const, Graph, NodeKind, Op, Param};
 
 use crate::tasks::graph;
 
@@ -28,7 +28,11 @@ fn metrics(graph: &Graph) -> BTreeSet<&str> {
 /// The lengths, sizes, models and files of a run.
 fn outline(graph: &Graph) -> String {
     let models = Vec::from_iter(graph.models.iter().map(|m| (&m.name, m.kind.checkpoint(), &m.lora, m.image_tokens)));
-    let sizes = Vec::from_iter((0..graph.axes.len()).map(|axis| graph.most(AxisId(axis as u32))));
+    // The axis of `gdpo`'s one reward adds no size.
+    let axes = (0..graph.axes.len() as u32).map(AxisId);
+    let sized =
+        axes.filter(|axis| (graph.axis(*axis).name.as_str(), graph.axis(*axis).size) != ("R", AxisSize::Fixed(1)));
+    let sizes = Vec::from_iter(sized.map(|axis| graph.most(axis)));
     let evaluations = Vec::from_iter(graph.evals.iter().map(|eval| eval.every));
     let training_rows = (&graph.data[0].path, graph.data[0].options.trl);
     format!("{:?}", (graph.schedule, models, sizes, evaluations, training_rows))

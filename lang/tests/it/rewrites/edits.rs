@@ -80,6 +80,13 @@ impl Original {
         if uses.len() != 1 && (calls(value, "uniform") || has_bracket) {
             return None;
         }
+        // An axis exists from its bracket on.
+        if let ExprKind::Call { axes, .. } = &value.kind {
+            let mut mentions = axes.iter().flat_map(|axis| self.document.references(axis.name.span.lo));
+            if mentions.any(|span| (statement.span.hi..uses[0].lo).contains(&span.lo)) {
+                return None;
+            }
+        }
 
         let copies = uses.into_iter().map(|span| (span, format!("({})", self.text(value.span))));
         Some(self.edited(copies.chain([(statement.span, String::new())]).collect()))
@@ -112,6 +119,11 @@ impl Original {
     fn extract_function(&self, random: &mut Random) -> Option<Run> {
         // A function is pure, and cannot call a verb (functions.md).
         let expr = self.choose_value(random).filter(|expr| !self.calls_verb(expr))?;
+        // An axis that a function introduces is local to it, and `allow` covers only the line below it.
+        let line_above = self.run.text[..expr.span.lo as usize].lines().nth_back(1)?;
+        if calls(expr, "reward_parts") || line_above.contains("allow(") {
+            return None;
+        }
 
         // A function sees the items of its file, so it need not take them as arguments.
         let mut inputs = self.inputs(expr);
