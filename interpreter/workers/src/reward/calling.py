@@ -80,11 +80,16 @@ class Convention:
     is_verl: bool = False
     # Present if further parameters get the columns of the row.
     columns: "ColumnArguments | None" = None
+    # Whether `completions` are messages even where the prompt is text.
+    passes_messages: bool = False
 
     def arguments(self, calls: list[list], run: "RunContext") -> tuple[list, dict[str, Any]]:
         """The arguments of one call; lists if it takes a whole batch."""
         if self.columns and self.keywords:
             calls = self.columns.with_messages(calls, run.rows, self.declared, self.keywords)
+        if self.passes_messages and self.keywords and "completions" in self.keywords:
+            at = self.keywords.index("completions")
+            calls = [[*call[:at], as_messages(call[at], "assistant"), *call[at + 1 :]] for call in calls]
         columns = [list(column) for column in zip(*calls)] if self.style == "batch" else calls[0]
         known = [name for name in self.given if self.is_verl or name not in VERL or any(name in row for row in run.rows)]
         given = {name: run.given(name, self, calls) for name in known}
@@ -288,8 +293,8 @@ def extra_info(cell: Any, declared: dict[str, Any]) -> Any:
     return (cell or {}) | declared | {"num_turns": 2, "rollout_reward_scores": {}}
 
 
-def as_messages(prompt: Any) -> Any:
-    return prompt if isinstance(prompt, list) else [{"role": "user", "content": prompt}]
+def as_messages(text: Any, role: str = "user") -> Any:
+    return text if isinstance(text, list) else [{"role": role, "content": text}]
 
 
 def as_text(prompt: Any) -> Any:

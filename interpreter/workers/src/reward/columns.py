@@ -28,6 +28,8 @@ class ColumnArguments:
     optional: list[str] = field(default_factory=list)
     # The parameters; None if the function takes any keyword.
     accepted: list[str] | None = None
+    # The parameter that gets the response although one of `TEXT_FORMS` has it too.
+    repeated: str | None = None
 
     def match(self, declared: list[str], keywords: list[str], names: list[str], reserved: Collection[str]) -> list[str]:
         """Finds parameters for the declared arguments whose `keywords` are none of the function's `names`."""
@@ -51,6 +53,9 @@ class ColumnArguments:
             elif at < len(names) and names[at] in unmatched:
                 keywords[at] = names[at]
                 self.positional.append(names[at])
+
+        if keywords and keywords[response] in names and set(TEXT_FORMS) & set(names) & set(reserved):
+            self.repeated = keywords[response]
         return keywords
 
     def require(self, lacking: list[str], unmatched: list[str], accepted: list[str] | None) -> None:

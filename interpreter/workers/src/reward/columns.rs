@@ -21,9 +21,30 @@ pub(crate) struct ColumnArguments {
     response: Option<String>,
     /// The parameters that get a column if there is one.
     optional: Vec<String>,
+    /// The parameters; `None` if the function takes any keyword.
+    accepted: Option<Vec<String>>,
+    /// The parameter that gets the response although another, such as `final_response`, has it too.
+    repeated: Option<String>,
 }
 
 impl RewardWorkers {
+    /// Whether a parameter of the function gets this column.
+    pub fn names_column(&self, column: &str) -> bool {
+        self.column_arguments().is_some_and(|arguments| {
+            arguments.needed.values().flatten().chain(&arguments.optional).any(|name| name == column)
+        })
+    }
+
+    /// Whether the function gets every column, in `**kwargs`.
+    pub fn takes_any_column(&self) -> bool {
+        self.column_arguments().is_some_and(|arguments| arguments.accepted.is_none())
+    }
+
+    /// The parameter that gets the response a second time, and so may have been meant for a column.
+    pub fn repeated_response(&self) -> Option<&str> {
+        self.column_arguments()?.repeated.as_deref()
+    }
+
     /// Fails as [`RewardWorkers::required_columns`] does, for any of several sources with their columns.
     pub fn check_columns<'n>(&self, sources: impl IntoIterator<Item = (&'n str, &'n BTreeSet<String>)>) -> Result<()> {
         sources.into_iter().try_for_each(|(source, names)| self.required_columns(source, names).map(drop))
@@ -36,8 +57,7 @@ impl RewardWorkers {
     /// if a parameter could mean either the response or a column. Without this check, `otherwise` would hide such
     /// mistakes.
     pub fn required_columns<'n>(&self, data: &str, names: &'n BTreeSet<String>) -> Result<Vec<&'n str>> {
-        let Source::Python(workers) = &self.source else { return Ok(vec![]) };
-        let Some(arguments) = &workers.columns else { return Ok(vec![]) };
+        let Some(arguments) = self.column_arguments() else { return Ok(vec![]) };
         let reward = &self.reward.name;
         let error = |message: String, help: String| {
             Box::new(Diagnostic::error(Code::MissingColumn, self.reward.span, message).help(help))
@@ -76,6 +96,11 @@ impl RewardWorkers {
             columns.iter().find_map(|column| names.get(column)).map(String::as_str).ok_or_else(|| missing(parameter))
         };
         arguments.needed.iter().map(column).collect()
+    }
+
+    fn column_arguments(&self) -> Option<&ColumnArguments> {
+        let Source::Python(workers) = &self.source else { return None };
+        workers.columns.as_ref()
     }
 }
 

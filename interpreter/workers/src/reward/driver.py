@@ -65,7 +65,8 @@ class ForkedChildren:
 class Worker:
     """The user's function and the socket to the interpreter."""
 
-    def __init__(self, channel: socket.socket, path: str, expected: ResultType, shares_gpu: bool) -> None:
+    def __init__(self, channel: socket.socket, path: str, expected: ResultType, shares_gpu: bool, name: str) -> None:
+        self.name = name
         self.channel, self.path, self.expected = channel, path, expected
         self.own = os.getpid()
         self.forked = ForkedChildren()
@@ -134,8 +135,9 @@ class Worker:
             self.exit_if_forked(error)
             failed = failure(error, self.path)
             wants_messages = "string indices" in failed["what"] or "'str' object has no attribute 'get'" in failed["what"]
-            if wants_messages and "completions" in (how.keywords or []):
-                failed["what"] += " (TRL passes messages where the prompt is a chat: declare `completions: chat`)"
+            if wants_messages and not how.passes_messages and "completions" in (how.keywords or []):
+                remedy = f"add `{self.name}.messages=true`" if how.columns else "declare `completions: chat`"
+                failed["what"] += f" (TRL passes messages where the prompt is a chat: {remedy})"
             return {"error": failed}
         self.exit_if_forked()
         return {"results": results, "extra": run.extra, "metrics": run.metrics}
@@ -209,7 +211,7 @@ def main() -> None:
     guard(int(parent), channel.fileno())
     survive_job_signals()
     sys.argv = [path]
-    worker = Worker(channel, path, ResultType(kind, target["accepts_none"]), target["shares_gpu"])
+    worker = Worker(channel, path, ResultType(kind, target["accepts_none"]), target["shares_gpu"], target["reward"])
     seed_generators(0)
     watch_hidden_variables(path)
     log_imports(target["import_log"])
@@ -228,6 +230,7 @@ def main() -> None:
         how = convention(function, declared, ColumnArguments(bound) if target.get("columns") else None, text_forms)
     except LookupError as error:
         return worker.reply({"wants": error.args[0]})
+    how.passes_messages = target["messages"]
     worker.reply({"ready": how.style, "asks": how.given, "columns": how.columns and vars(how.columns), "uses_gpu": uses_gpu()})
     isolate_imports()
     worker.serve(function, how)

@@ -17,6 +17,7 @@ pub(crate) mod results;
 pub(crate) mod retry;
 mod run_context;
 mod stream;
+mod substitute;
 mod worker;
 
 use std::borrow::Cow;
@@ -46,6 +47,7 @@ use crate::service::Service;
 use crate::service::outage::Outage;
 use cache::ReplyCache;
 use results::CallResult;
+use substitute::Substitute;
 
 pub use crate::failure::ResultKind;
 pub use results::{Answers, RewardLogs};
@@ -96,6 +98,7 @@ pub struct RewardWorkers {
     /// none as a result, as the run would.
     suspended_otherwise: Option<Const>,
     has_warned_of_none: AtomicBool,
+    has_warned_of_outranking: AtomicBool,
     split_warning: Once,
 }
 
@@ -119,6 +122,8 @@ pub struct Scored {
     pub failed: f64,
     /// R403 if `otherwise` replaced failed calls; only the 1st, 2nd, 4th, 8th… time, since thousands of iterations may repeat it.
     pub warning: Option<Diagnostic>,
+    /// The positions of the calls that failed, ascending.
+    pub failed_calls: Vec<usize>,
 }
 
 impl RewardWorkers {
@@ -162,6 +167,7 @@ impl RewardWorkers {
             is_trial: false,
             suspended_otherwise: None,
             has_warned_of_none: AtomicBool::new(false),
+            has_warned_of_outranking: AtomicBool::new(false),
             split_warning: Once::new(),
         })
     }
@@ -275,9 +281,15 @@ impl RewardWorkers {
         if let Some(Const::Text(text)) = otherwise {
             texts.fill(text.clone());
         }
-        let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); count];
+        let scores = answers.iter().flat_map(|answer| &answer.results).filter_map(|result| match result {
+            CallResult::Value(score) => Some(*score),
+            _ => None,
+        });
+        let substitute = Substitute::among(&self.reward, scores);
+        let mut values = vec![substitute.value; count];
 
         let mut failures = vec![];
+        let mut failed_calls = vec![];
         let mut none_count = 0;
         let results = answers.iter().flat_map(|a| (a.at..).zip(&a.results));
         for (i, result) in results {
@@ -294,11 +306,12 @@ impl RewardWorkers {
                     if self.leaves_unscored(failure) {
                         values[i] = f64::NAN;
                     }
+                    failed_calls.push(i);
                     failures.push((place(i), failure.clone()));
                 }
             }
         }
-        let warning = self.check_failures(&failures, none_count, count)?;
+        let warning = self.check_failures(&failures, none_count, count, &substitute)?;
 
         let mut logs = RewardLogs::of(&answers);
         logs.metrics = logs.metrics.into_iter().map(|(name, value)| (secrets::mask(&name), value)).collect();
@@ -313,7 +326,7 @@ impl RewardWorkers {
         for (cause, calls) in retried {
             *logs.metrics.entry(cause.metric()).or_default() += calls.len() as f64 / count as f64;
         }
-        Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning })
+        Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning, failed_calls })
     }
 
     /// Makes the calls, to detect a function whose results have the wrong type. If every call returns such a value,
@@ -328,6 +341,15 @@ impl RewardWorkers {
             .then(|| (kind, first.what.clone()))
     }
 
+    /// The score of one call, without retries or warnings: NaN for none, and `None` if the call fails.
+    pub fn try_call(&self, call: Vec<Json>, context: &RunContext) -> Option<f64> {
+        match self.ask(&self.cache, &[call], context).ok()?.first()?.results.first()? {
+            CallResult::Value(score) => Some(*score),
+            CallResult::None => Some(f64::NAN),
+            CallResult::Text(_) | CallResult::Error(_) => None,
+        }
+    }
+
     /// Whether a failed call gets no score. `otherwise` would blame a whole group for one of its responses.
     fn leaves_unscored(&self, failure: &Failure) -> bool {
         failure.is_shared && self.reward.may_leave_unscored()
@@ -339,6 +361,7 @@ impl RewardWorkers {
         failures: &[(String, Failure)],
         none_count: usize,
         calls: usize,
+        substitute: &Substitute,
     ) -> Result<Option<Diagnostic>> {
         // The signal may have arrived during a probe.
         if is_cancelled() || is_stopping() && !failures.is_empty() {
@@ -359,7 +382,10 @@ impl RewardWorkers {
                 if let Some(extent) = extent {
                     return Err(self.broken(at, first, &extent));
                 }
-                counts.is_warning_due().then(|| self.warning(failures, calls, value))
+                let first_pays =
+                    substitute.outranked > 0 && !self.has_warned_of_outranking.swap(true, Ordering::Relaxed);
+                (counts.is_warning_due() || first_pays)
+                    .then(|| self.warning(failures, calls, substitute.describe(&self.reward, value)))
             }
             (None, _) if none_count > 0 && self.reward.may_leave_unscored() => {
                 // Once the reward has scored something, nones from a function of lists are normal, as in TRL. A
@@ -399,6 +425,7 @@ impl RewardWorkers {
         let is_text = self.reward.result == Elem::Text;
         let value = if is_text { "\"\"" } else { "0" };
         let help = match &self.suspended_otherwise {
+            Some(_) if self.reward.options.fails_as_worst => "in a run, such a response ranks last".into(),
             Some(declared) => format!("in a run `otherwise: {declared}` is used instead"),
             None => format!(
                 "`otherwise: {value}` would give such a call a value and let the run continue. On the command line, \
@@ -424,14 +451,13 @@ impl RewardWorkers {
         Box::new(Diagnostic::error(Code::RewardFailed, self.reward.span, message).help(help))
     }
 
-    /// R403 for `failures`, of which there is at least one.
-    fn warning(&self, failures: &[(String, Failure)], calls: usize, value: &Const) -> Diagnostic {
+    /// R403 for `failures`, of which there is at least one. `replaced` says which score they get.
+    fn warning(&self, failures: &[(String, Failure)], calls: usize, replaced: String) -> Diagnostic {
         let name = &self.reward.name;
         let (at, first) = &failures[0];
         let failed = failures.len();
 
         let unscored = failures.iter().filter(|(_, failure)| self.leaves_unscored(failure)).count();
-        let replaced = format!("`otherwise: {value}` used");
         let left_out =
             format!("{unscored} that failed together get no score from it, though any other rewards still count");
         let consequence = match unscored {

@@ -124,6 +124,8 @@ impl Worker {
         code["import_log"] = target.python.import_log().into();
         code["accepts_none"] = reward.accepts_none().into();
         code["is_score"] = reward.options.is_score.into();
+        code["reward"] = reward.name.as_str().into();
+        code["messages"] = reward.options.messages.into();
         code["shares_gpu"] = gpu::is_shared().into();
 
         let mut command = Command::new(python);
