@@ -24,4 +24,7 @@ pub struct EvalRow {
     /// The row's sampled and given responses, each like a line of `samples.jsonl`.
     #[serde(default)]
     pub responses: Vec<serde_json::Value>,
+    /// The metrics in which `otherwise:` stands for a reward that failed on this row.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed: Vec<String>,
 }

@@ -2,12 +2,13 @@
 //!
 //! Pages rank metrics by guessing their topic (reward, KL, length or loss) from the words in their names:
 //!
-//! * The main metric of a phase is its reward or accuracy, if it has one.
+//! * The main metric of a phase is its measure, reward or accuracy, if it has one.
 //! * The results are the few metrics on the first screen of a page.
 //! * The leading metrics get large plots. They are those that only evaluations log, and one metric per topic.
 
 use std::collections::BTreeSet;
 
+use rlhf_graph::HELD_MEASURE;
 use rlhf_plan::job::{Report, is_shown};
 
 use crate::run::Run;
@@ -85,11 +86,14 @@ fn logged(run: &Run) -> Vec<Series> {
     metrics.filter(|s| !s.is_empty()).collect()
 }
 
-/// The metrics of one phase in the order of the program, except that the main one comes first: the reward or accuracy, or
-/// else the first that is not a length.
+/// The metrics of one phase in the order of the program, except that the main one comes first: the measure, the reward
+/// or accuracy, or else the first that is not a length.
 fn ranked(run: &Run, phase: Phase) -> Vec<Series> {
     let mut metrics: Vec<Series> = logged(run).iter().filter_map(|s| s.of_phase(phase)).collect();
-    let main = find_by_topic(&metrics, REWARD).or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH)));
+    let measure = metrics.iter().position(|s| s.name == HELD_MEASURE);
+    let main = measure
+        .or_else(|| find_by_topic(&metrics, REWARD))
+        .or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH)));
     if let Some(main) = main {
         metrics[..=main].rotate_right(1);
     }
@@ -171,6 +175,7 @@ pub enum Direction {
 pub fn direction(name: &str) -> Option<Direction> {
     match words(name).last()?.to_lowercase().as_str() {
         "reward" | "rewards" | "accuracy" => Some(Direction::HigherIsBetter),
+        _ if name == HELD_MEASURE => Some(Direction::HigherIsBetter),
         "loss" | "nll" => Some(Direction::LowerIsBetter),
         _ => None,
     }

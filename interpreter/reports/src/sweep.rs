@@ -3,6 +3,7 @@
 //! Only a sweep of several programs shows wall times. Repeating any other sweep therefore gives identical files.
 
 use rlhf_graph::display::number::count;
+use rlhf_plan::job::FAILED;
 
 use crate::comparison::{self, Metrics};
 use crate::costs::{self, CostTable};
@@ -34,7 +35,7 @@ impl Sweep {
         let metrics = Metrics::of(variants, metrics::series_without_time);
         let shown = metrics::first_screen(&runs);
         let size = [count(variants.len(), "variant"), count(self.seeds, "seed")];
-        let notes = Vec::from_iter(self.mixed_inputs().into_iter().chain(self.omissions.clone()));
+        let notes = self.notes();
 
         let body = [
             document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &notes.join(" ")),
@@ -46,6 +47,23 @@ impl Sweep {
             comparison::summaries(variants, &metrics, vec![]),
         ];
         document::document(&title, &body.concat())
+    }
+
+    /// The sentences that qualify the table of results.
+    pub fn notes(&self) -> Vec<String> {
+        let failures = self.variants.iter().flat_map(|variant| &variant.runs).filter_map(|run| {
+            let shares = run.evals.last()?.metrics.iter().filter_map(|(name, share)| {
+                let (reward, last) = name.rsplit_once('/')?;
+                (last == FAILED).then_some((reward, (*share)?))
+            });
+            let (reward, share) = shares.filter(|(_, share)| *share > 0.0).max_by(|a, b| a.1.total_cmp(&b.1))?;
+            let percent = (100.0 * share).ceil();
+            Some(format!(
+                "{}: `{reward}` failed on {percent} % of the last evaluation, and a failure is no gain.",
+                run.name
+            ))
+        });
+        self.mixed_inputs().into_iter().chain(failures).chain(self.omissions.clone()).collect()
     }
 
     /// A sentence that names the inputs which differ between the runs, if any do.

@@ -179,7 +179,7 @@ fn results(report: &SweepReport, dir: &Path) -> String {
         text += &format!("\n{}{}\n", aligned(&costs.rows), costs.notes.join("\n"));
     }
 
-    text.extend(report.results.mixed_inputs().iter().chain(&report.results.omissions).map(|line| format!("{line}\n")));
+    text.extend(report.results.notes().iter().map(|line| format!("{line}\n")));
     if report.failed + report.unfinished > 0 {
         text += "The same command continues the sweep, and tries failed runs again.\n";
     }

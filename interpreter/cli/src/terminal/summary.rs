@@ -30,14 +30,15 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
 
     let mut rows = vec![];
-    if run.evals.len() > 1
-        && let Some(gain) = RunDir::new(dir).gain()
-    {
+    let gain = if run.evals.len() > 1 { RunDir::new(dir).gain() } else { None };
+    if let Some(gain) = &gain {
         rows.push(("change", format!("{gain} in {}  ({})", gain.metric, gain.basis())));
     }
     let described = |summary: Summary, phase: &str| format!("{summary}  ({phase}{})", summary.basis());
     for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
-        rows.push((name, described(Summary::of(name, &[], &run.evals), "eval, ")));
+        let has_failures = gain.as_ref().is_some_and(|gain| gain.metric == name && gain.failed > 0);
+        let phase = if has_failures { "eval with substitutes for failures, " } else { "eval, " };
+        rows.push((name, described(Summary::of(name, &[], &run.evals), phase)));
     }
     for name in names(&run.steps).filter(|name| table::is_program_metric(name) && !is_share_without_score(name)) {
         rows.push((name, described(Summary::of(name, &run.steps, &[]), "")));

@@ -8,6 +8,8 @@ use std::fmt;
 use rlhf_graph::display::number::{count, metric, number};
 use rlhf_plan::eval_row::EvalRow;
 
+use crate::metrics::{Direction, direction};
+
 /// The change of an evaluation's metric, over the prompts that have a value both times.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Gain {
@@ -24,6 +26,8 @@ pub struct Gain {
     pub fell: usize,
     /// The number of prompts in the larger evaluation that are left out, because they do not have a value in both.
     pub unpaired: usize,
+    /// The paired prompts on which a reward failed in the later evaluation. None of them counts as improved.
+    pub failed: usize,
 }
 
 /// A prompt in the earlier and in the later evaluation.
@@ -44,7 +48,7 @@ impl<'a> Pair<'a> {
         let pair = |later: &&'a EvalRow| {
             let rows = [earlier.get_mut(&later.prompt_id)?.pop()?, *later];
             let weights = rows.map(|row| row.weights.get(name).copied().unwrap_or(1.0));
-            Some(Pair { rows, values: [value(rows[0], name)?, value(rows[1], name)?], weights })
+            Some(Pair { rows, values: comparable_values(rows, name)?, weights })
         };
         after.iter().filter_map(pair).collect()
     }
@@ -59,6 +63,21 @@ impl<'a> Pair<'a> {
 /// A row's value of a metric.
 pub(super) fn value(row: &EvalRow, name: &str) -> Option<f64> {
     *row.metrics.get(name)?
+}
+
+/// A prompt's values of a metric. A substitute for a failed reward measures nothing, so it is never an improvement.
+fn comparable_values([earlier, later]: [&EvalRow; 2], name: &str) -> Option<[f64; 2]> {
+    let before = value(earlier, name)?;
+    let after = value(later, name)?;
+    Some(match direction(name) {
+        _ if !has_failed(later, name) => [before, after],
+        Some(Direction::LowerIsBetter) => [before, after.max(before)],
+        _ => [before, after.min(before)],
+    })
+}
+
+fn has_failed(row: &EvalRow, name: &str) -> bool {
+    row.failed.iter().any(|metric| metric == name)
 }
 
 impl Gain {
@@ -90,6 +109,7 @@ impl Gain {
             rose: pairs.iter().filter(|pair| pair.change() > 0.0).count(),
             fell: pairs.iter().filter(|pair| pair.change() < 0.0).count(),
             unpaired: rows - pairs.len(),
+            failed: pairs.iter().filter(|pair| has_failed(pair.rows[1], name)).count(),
         })
     }
 
@@ -104,7 +124,11 @@ impl Gain {
             0 => count(self.prompts, "prompt"),
             unpaired => format!("{} of {} prompts", self.prompts, self.prompts + unpaired),
         };
-        format!("{error}{prompts}, iteration {} → {}", self.iterations[0], self.iterations[1])
+        let failures = match self.failed {
+            0 => String::new(),
+            failed => format!("; scoring failed on {failed}, and a failure is no gain"),
+        };
+        format!("{error}{prompts}, iteration {} → {}{failures}", self.iterations[0], self.iterations[1])
     }
 }
 

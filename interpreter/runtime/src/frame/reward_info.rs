@@ -1,6 +1,6 @@
 //! Metrics and per-response data that external rewards return beside their scores.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use rlhf_graph::{NodeId, RolloutId};
 use rlhf_workers::reward::{Answers, RewardLogs};
@@ -22,6 +22,9 @@ pub struct RewardInfo {
     /// Extra data of the responses that `samples.jsonl` keeps, by response.
     responses: BTreeMap<usize, Map<String, Json>>,
     metrics: BTreeMap<String, f64>,
+    /// In an evaluation, the rows of the data on which a call failed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    failed_rows: BTreeSet<usize>,
 }
 
 /// The responses that the calls of a reward score, one a call.
@@ -44,7 +47,17 @@ impl RewardInfo {
                 responses.entry(*response).or_insert(extra);
             }
         }
-        RewardInfo { name, rollout: scored.map(|scored| scored.rollout), responses, metrics: logged.metrics }
+        RewardInfo {
+            name,
+            rollout: scored.map(|scored| scored.rollout),
+            responses,
+            metrics: logged.metrics,
+            failed_rows: BTreeSet::new(),
+        }
+    }
+
+    pub fn with_failed_rows(self, failed_rows: BTreeSet<usize>) -> RewardInfo {
+        RewardInfo { failed_rows, ..self }
     }
 }
 
@@ -71,6 +84,11 @@ impl Frame {
             info.metrics = by_metric.into_iter().map(mean).collect();
             self.record_reward_info(id, info);
         }
+    }
+
+    /// The rows of an evaluation on which the reward of a node failed.
+    pub fn failed_rows(&self, id: NodeId) -> impl Iterator<Item = usize> {
+        self.reward_info.get(&id).into_iter().flat_map(|info| info.failed_rows.iter().copied())
     }
 
     /// The extra data of a response, by the name of the reward.

@@ -317,7 +317,7 @@ impl Rank<'_> {
 
         self.saver.log_evaluation_rows(iteration, &stored_rows);
         let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
-        self.saver.evaluated(iteration, is_reported.then_some(&report));
+        self.saver.evaluated(iteration, is_reported.then_some(&report), &stored_rows);
         if is_reported {
             events::emit(Event::Eval(report));
         }

@@ -167,7 +167,12 @@ impl<'a> Rewards<'a> {
             events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
         }
         let target = scored_responses(graph, args, axes, shapes);
-        Ok((scored, RewardInfo::of(name(graph, id), logs, target)))
+        let mut info = RewardInfo::of(name(graph, id), logs, target);
+        if node.scope != Scope::Step {
+            let row_of = |call: &usize| rows.get(called[*call] * rows.len() / count).copied();
+            info = info.with_failed_rows(scored.failed_calls.iter().filter_map(row_of).collect());
+        }
+        Ok((scored, info))
     }
 
     /// Prepares the calls of reward `first`, and of the reward nodes directly after it that this section can already

@@ -39,6 +39,7 @@ use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_graph::ModelId;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::estimate::lengths::RunLengths;
+use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::Report;
 use rlhf_plan::program::CopyId;
 
@@ -160,11 +161,12 @@ impl<'a> Saver<'a> {
     }
 
     /// Records that the evaluations after an iteration are done. Their `report`, if any, is logged and gives the score
-    /// for `--keep-best`.
-    pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>) {
+    /// for `--keep-best`, unless its reward failed on all `rows`: their substitute is 0, which may beat every real score.
+    pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>, rows: &[EvalRow]) {
         self.evaluated = Some(iteration);
         if let Some(report) = report {
-            self.score = Score::of(self.setup.job, report);
+            self.score =
+                Score::of(self.setup.job, report).filter(|score| !evaluation::all_failed(rows, score.metric()));
             self.log_metrics("eval", report);
         }
     }

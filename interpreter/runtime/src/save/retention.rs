@@ -37,6 +37,12 @@ impl Score {
         Some(Score { value: (*report.metrics.get(metric)?)?, criterion, iteration: report.iteration })
     }
 
+    /// The name of the metric.
+    pub fn metric(&self) -> &str {
+        let (Criterion::Max(metric) | Criterion::Min(metric)) = &self.criterion;
+        metric
+    }
+
     /// Whether it is strictly better, so that of equal checkpoints the earlier stays.
     fn beats(&self, other: &Score) -> bool {
         match self.criterion {

@@ -6,11 +6,12 @@
 mod row_means;
 mod shorten;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
 use rlhf_base::{disk, eval_rows, secrets, untrusted};
-use rlhf_graph::{AxisId, Scope};
+use rlhf_graph::{AxisId, ExprRef, Graph, Op, Scope};
 use rlhf_image::reference;
 use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::{BEST, LineStamp, SCORE};
@@ -63,6 +64,13 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
         }
 
         let calls = calls_over(setup, frame, scope, axis)?;
+        for metric in &graph.evals[eval].metrics {
+            let failed = failed_rows(graph, metric.expr, frame, &calls);
+            for row in rows.iter_mut().filter(|row| failed.contains(&row.row)) {
+                row.failed.push(metric.name.clone());
+            }
+        }
+
         if let Some(call) = calls.iter().find(|call| graph.rollout(call.rollout.id).rows == axis) {
             let per_row = call.rollout.chats.len() / frame.env.shapes.length(axis)?.max(1);
             for (row, prompt) in rows.iter_mut().zip(call.rollout.chats.iter().step_by(per_row.max(1))) {
@@ -101,6 +109,32 @@ impl Saver<'_> {
         let kept = Vec::from_iter(best.map(|best| best.iteration).into_iter().chain(previous));
         eval_rows::prune(run, MAX_FOLDER_BYTES, &kept)
     }
+}
+
+/// Whether rows have a value of the metric, and a reward that it reads has failed on each of them.
+pub(super) fn all_failed(rows: &[EvalRow], metric: &str) -> bool {
+    let mut measured = rows.iter().filter(|row| row.metrics.contains_key(metric)).peekable();
+    measured.peek().is_some() && measured.all(|row| row.failed.iter().any(|name| name == metric))
+}
+
+/// The rows on which a metric reads `otherwise:`, of a reward or of the environment of one of the `calls`.
+fn failed_rows(graph: &Graph, metric: ExprRef, frame: &Frame, calls: &[CallSamples]) -> BTreeSet<usize> {
+    let mut failed = BTreeSet::new();
+    for part in graph.unfolded(metric) {
+        let Op::Value(value) = graph.expr(part).op else { continue };
+        let Some(node) = graph.node_of(value) else { continue };
+        failed.extend(frame.failed_rows(node));
+
+        let kind = &graph.dag.node(node).kind;
+        if kind.members().iter().any(|(member, of_member)| member.is_reward() && *of_member == value)
+            && let Some(call) = calls.iter().find(|call| kind.rollout() == Some(call.rollout.id))
+        {
+            // An episode may finish after a tool's failure.
+            let ended = call.rollout.infos.iter().enumerate().filter(|(_, info)| info.has_failed && !info.finished);
+            failed.extend(ended.map(|(response, _)| call.row(response)));
+        }
+    }
+    failed
 }
 
 fn write(run: &Path, iteration: usize, rows: &[EvalRow]) -> io::Result<()> {

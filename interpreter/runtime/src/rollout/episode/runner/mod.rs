@@ -283,6 +283,7 @@ impl<'a> EpisodeRunner<'a> {
             Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|progress| progress.failure.clone()));
         let failure_warning = self.env.check_failures(&failures, self.due().count())?;
         let mut warnings = Vec::from_iter(failure_warning.map(|warning| Fault::from(Box::new(warning))));
+        warnings.extend(self.warning_of_paying_failures());
         let others = self.env.warnings.drain(..);
         warnings.extend(others.map(|warning| Fault::from(Box::new(warning))));
         warnings.extend(self.warnings_of_ends());
@@ -518,6 +519,18 @@ impl<'a> EpisodeRunner<'a> {
     fn close(&mut self, index: usize) {
         self.env.release(self.id(index));
         self.observations.push((index, Observation::Over));
+    }
+
+    /// R403 if an episode that failed has a higher reward than one that did not.
+    fn warning_of_paying_failures(&self) -> Option<Fault> {
+        let otherwise = self.due().find(|episode| episode.end == EpisodeEnd::Failed)?.reward;
+        let lowest = self.due().map(|episode| episode.reward).fold(otherwise, f64::min);
+        let name = &self.env.declared.name;
+        (lowest < otherwise).then(|| {
+            let message =
+                format!("making `{name}` fail pays: `otherwise: {otherwise}` outranks an episode that earned {lowest}");
+            Fault::code(Code::RewardFailed, message).help("set `otherwise:` below the lowest reward of an episode")
+        })
     }
 
     /// Handles a failed request: restarts the episode, reports a tool's error to the model, or ends with `otherwise`.
