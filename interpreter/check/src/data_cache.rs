@@ -167,6 +167,11 @@ impl<'a> RowLoader<'a> {
         Some(read)
     }
 
+    /// Streams the rows of a dataset until `observe` ends that, even if the check reads only the first ones.
+    pub fn search(&self, index: usize, observe: &mut dyn FnMut(&[Row]) -> ControlFlow<()>) -> Option<ReadResult> {
+        Some(rlhf_data::stream(&self.files.get(index)?.as_ref()?.parts, Extent::All, observe))
+    }
+
     /// The first rows of a dataset, where they can be read.
     pub fn head(&mut self, index: usize) -> Option<Arc<Rows>> {
         let files = self.files.get(index)?.as_ref()?;

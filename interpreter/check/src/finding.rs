@@ -20,6 +20,8 @@ pub enum Subject {
     TokenReader(usize),
     /// A reward's declaration.
     Reward(usize),
+    /// A reward that is an expression.
+    RewardFormula(usize),
 }
 
 /// A diagnostic with a [`Subject`] in place of a span.

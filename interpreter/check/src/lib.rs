@@ -177,6 +177,7 @@ impl Session {
         diagnostics.extend(rule::environment::check(graph, folder));
 
         let mut findings = self.check_tokens(graph, &view, &mut loader, extent);
+        findings.extend(self.try_formulas(&view, &mut loader));
         if self.scripts != Scripts::LeaveOut {
             findings.extend(self.try_rewards(graph, &view, &mut loader, &resolved, folder, extent));
         }
@@ -286,21 +287,24 @@ impl Session {
         // trial that would only import a reward is not worth its time.
         let is_imported_soon = self.scripts == Scripts::BeforeRun && rule::checkpoint::load_quickly(graph, folder);
 
+        let mut conclusive = vec![];
         for scoring in &view.scorings {
             let index = scoring.reward.0 as usize;
             if resolved.get(index) != Some(&true) {
                 continue;
             }
             let reward = &graph.rewards[index];
-            if is_imported_soon && !rule::reward_trial::needs_rows(view, scoring, reward) {
-                continue;
-            }
             let Some(key) = trial_key(trial_kind, reward, (view, scoring), &stamps, (folder, &user_python)) else {
                 continue;
             };
 
+            if is_imported_soon && !rule::reward_trial::needs_rows(view, scoring, reward) {
+                conclusive.push((scoring, key));
+                continue;
+            }
+
             // An inconclusive trial is reported but not cached, so that the next check tries again.
-            let mut uncached = None;
+            let mut uncached = vec![];
             findings.extend(self.cache.get_or_compute(&key, || {
                 let trial = rule::reward_trial::check(view, scoring, &workers[index], loader, extent);
                 // Before a run, the reward is not called on a made-up response: the run's first batch reveals a result
@@ -312,16 +316,63 @@ impl Session {
                     return Some(vec![wrong]);
                 }
 
+                let arguments = rule::reward_arguments::check(view, scoring, &workers[index], loader);
                 match trial {
-                    Trial::Sound => Some(vec![]),
-                    Trial::Wrong(finding) => Some(vec![finding]),
+                    Trial::Sound => Some(arguments),
+                    Trial::Wrong(finding) => Some([arguments, vec![finding]].concat()),
                     Trial::Inconclusive(finding) => {
-                        uncached = Some(finding);
+                        uncached = [arguments, vec![finding]].concat();
                         None
                     }
                 }
             }));
+            conclusive.extend(uncached.is_empty().then_some((scoring, key)));
             findings.extend(uncached);
+        }
+
+        findings.extend(self.try_cheats(graph, view, &conclusive, &workers, loader));
+        findings
+    }
+
+    /// Tries to cheat the rewards that are expressions.
+    fn try_formulas(&mut self, view: &View, loader: &mut RowLoader) -> Vec<Finding> {
+        let inputs = ("formulas", &view.formulas, &view.calls, loader.stamps());
+        let Some(key) = view.formulas.first().and_then(|_| result_cache::key(&inputs)) else {
+            return vec![];
+        };
+        let try_formula = |index| rule::reward_cheats::check_formula(view, index, loader);
+        self.cache.get_or_compute(&key, || Some((0..view.formulas.len()).filter_map(try_formula).collect()))
+    }
+
+    /// Tries to cheat the rewards of each call together. `working` has those that can be called, with their cache keys.
+    fn try_cheats(
+        &mut self,
+        graph: &Graph,
+        view: &View,
+        working: &[(&RewardCall, String)],
+        workers: &[TrialWorkers],
+        loader: &mut RowLoader,
+    ) -> Vec<Finding> {
+        let metrics = Vec::from_iter(graph.metrics.iter().map(|metric| &metric.name));
+        let may_have_answers = |scoring: &&RewardCall| {
+            rule::reward_trial::needs_rows(view, scoring, &graph.rewards[scoring.reward.0 as usize])
+        };
+
+        let mut findings = vec![];
+        for (index, call) in view.calls.iter().enumerate() {
+            // A reward with secrets probably calls a service that bills its calls.
+            let of_call = working.iter().filter(|(scoring, _)| {
+                rule::reward_trial::response(scoring) == Some(index)
+                    && graph.rewards[scoring.reward.0 as usize].secrets.is_empty()
+            });
+            let (scorings, keys): (Vec<_>, Vec<_>) = of_call.map(|(scoring, key)| (*scoring, key)).unzip();
+            if scorings.iter().any(may_have_answers)
+                && let Some(key) = result_cache::key(&("cheats", keys, &metrics, &view.filters))
+            {
+                findings.extend(self.cache.get_or_compute(&key, || {
+                    Some(Vec::from_iter(rule::reward_cheats::check(graph, view, call, &scorings, workers, loader)))
+                }));
+            }
         }
         findings
     }
@@ -351,10 +402,12 @@ fn trial_key(
     };
 
     let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
+    let columns = view.data.iter().flat_map(|data| &data.columns);
+    let mappings = Vec::from_iter(columns.map(|column| (&column.name, &column.source)));
     result_cache::key(&(
         (trial_kind, &reward.name, &reward.params, reward.result),
         (code, scripts, reward.timeout, reward.workers, python, &reward.secrets, &reward.options),
-        (&view.calls, scoring, scoring.reward.0, data_stamps),
+        (&view.calls, scoring, scoring.reward.0, data_stamps, mappings),
     ))
 }
 

@@ -3,6 +3,7 @@
 //!
 //! These parts are serialized into cache keys. Spans are skipped there, so that moving a line does not change a key.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_lang::graph::{
@@ -115,6 +116,18 @@ pub struct RewardCall {
     pub data: Vec<usize>,
 }
 
+/// A reward that is an expression over a response and its row.
+#[derive(Clone, Debug, Serialize)]
+pub struct RewardFormula {
+    /// The name it is bound to.
+    pub name: String,
+    /// Index of the call whose responses it scores.
+    pub call: usize,
+    pub expr: RowExpr,
+    #[serde(skip)]
+    span: Span,
+}
+
 /// An argument of a reward.
 #[derive(Clone, Debug, Serialize)]
 pub enum Argument {
@@ -132,8 +145,9 @@ pub enum Argument {
 pub struct View {
     pub calls: Vec<Call>,
     pub readers: Vec<TokenReader>,
-    /// Rewards of the step alone.
+    /// The rewards of the step, and those of `score=` and `measure=` that only an evaluation calls.
     pub scorings: Vec<RewardCall>,
+    pub formulas: Vec<RewardFormula>,
 
     pub data: Vec<Data>,
     /// The step's `where` of each dataset.
@@ -151,6 +165,7 @@ impl View {
             calls: vec![],
             readers: vec![],
             scorings: vec![],
+            formulas: vec![],
 
             data: graph.data.clone(),
             filters: vec![None; graph.data.len()],
@@ -165,6 +180,7 @@ impl View {
         }
         view.add_readers(graph, &tokenizers);
         view.add_reward_calls(graph, &compiler);
+        view.formulas = (0..view.calls.len()).filter_map(|call| view.reward_formula(graph, call)).collect();
         view
     }
 
@@ -177,6 +193,7 @@ impl View {
             Subject::Limit(i) => self.calls.get(i).map(|call| call.spans.limit),
             Subject::TokenReader(i) => self.readers.get(i).map(|r| r.span),
             Subject::Reward(i) => self.rewards.get(i).copied(),
+            Subject::RewardFormula(i) => self.formulas.get(i).map(|formula| formula.span),
         };
         span.unwrap_or_default()
     }
@@ -282,13 +299,19 @@ impl View {
         }
     }
 
-    /// Lists the step's reward calls that a check can make: every argument is a sampled text, or is computed from a
+    /// Lists the reward calls that a check can make: every argument is a sampled text, or is computed from a
     /// row.
     fn add_reward_calls(&mut self, graph: &Graph, compiler: &RowCompiler) {
-        for id in graph.order(Scope::Step) {
-            let NodeKind::Reward { reward, args, .. } = &graph.dag.node(id).kind else {
+        let evaluations = (0..graph.evals.len() as u32).map(Scope::Eval);
+        let mut called = BTreeSet::new();
+        for id in [Scope::Step].into_iter().chain(evaluations).flat_map(|scope| graph.order(scope)) {
+            let Node { kind: NodeKind::Reward { reward, args, .. }, scope, .. } = graph.dag.node(id) else {
                 continue;
             };
+            let is_new_score = called.insert(reward.0) && graph.rewards[reward.0 as usize].options.is_score;
+            if *scope != Scope::Step && !is_new_score {
+                continue;
+            }
             // A reward that returns text has no score to test on gold answers.
             if graph.rewards[reward.0 as usize].result == Elem::Text {
                 continue;
@@ -307,6 +330,23 @@ impl View {
                 self.scorings.push(RewardCall { reward: *reward, args, data: data.collect() });
             }
         }
+    }
+
+    /// The reward of a call in the step, if the response and its row determine it.
+    fn reward_formula(&self, graph: &Graph, call: usize) -> Option<RewardFormula> {
+        let Call { rollout, scope: Scope::Step, .. } = self.calls[call] else { return None };
+        let generate = graph.kinds().find(|kind| kind.rollout() == Some(rollout))?;
+        let binding = graph.dag.node(graph.node_of(rlhf_plan::needs::reward(graph, rollout)?)?);
+        let (NodeKind::Generate { .. }, NodeKind::Map { expr, .. }) = (generate, &binding.kind) else { return None };
+
+        // Without one of these names, the binding may be a penalty.
+        let mut names = graph.metrics.iter().map(|metric| &metric.name).chain([&binding.name]);
+        if !names.any(|name| ["r", "reward", "score"].contains(&name.as_str())) {
+            return None;
+        }
+        let span = graph.expr(*expr).span;
+        let expr = RowCompiler::new(graph).with_response(generate).compile(*expr).known()?;
+        Some(RewardFormula { name: binding.name.clone(), call, expr, span })
     }
 
     /// The index of the `generate` call whose `.text` or `.answer` the expression `e` is.

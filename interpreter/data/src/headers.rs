@@ -55,6 +55,6 @@ pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
 }
 
 /// The lower-case alias under which a reward's parameter gets a column such as `Answer`.
-pub(crate) fn parameter_name(header: &str) -> Option<String> {
+pub fn parameter_name(header: &str) -> Option<String> {
     Some(header.trim_ascii().to_lowercase()).filter(|name| name != header)
 }

@@ -67,6 +67,7 @@ pub use column_names::ColumnNames;
 pub use conversation::{CellError, conversation};
 pub use files::{DataFile, card, data_files, glob_files, split_files};
 pub use formats::parquet::DECODER;
+pub use headers::parameter_name;
 pub use images::with_images;
 pub use read_error::{Excerpt, ReadError};
 pub use stream::stream;

@@ -126,6 +126,8 @@ rules! {
     ImagesWithoutTower d328_images_without_tower: Outside,
     InvalidImage d329_invalid_image: Outside,
     AdapterAsStart d330_adapter_as_start: Outside,
+    RewardArgument d331_reward_argument: Outside,
+    RewardCheated d332_reward_cheated: Outside,
     UnreadPart d339_unread_part: Outside,
     Syntax e001_syntax: Compiler,
     UnknownName e010_unknown_name: Compiler,

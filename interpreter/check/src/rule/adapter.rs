@@ -7,6 +7,7 @@ use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::adapter::contents::AdapterContents;
+use rlhf_checkpoint::architecture::SCALAR_HEAD;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::targets::{Targets, token_id};
 use rlhf_checkpoint::{Config, HeadKind, bitsandbytes};
@@ -68,6 +69,15 @@ pub fn check_fit(model: &Model, base_dir: &Path, config: &Config, folder: &Path)
     let contents = AdapterContents::open(&dir, config)?;
     contents.check_base(base_dir, config)?;
     contents.check_head(config, head(model))
+}
+
+/// Whether a checkpoint is an adapter that brings a scalar head, or whose tensors cannot be read to tell.
+pub fn may_have_scalar_head(checkpoint: &str, config: &Config, folder: &Path) -> bool {
+    hub::adapter(checkpoint, folder).is_some_and(|dir| {
+        AdapterContents::open(&dir, config)
+            .ok()
+            .is_none_or(|contents| contents.replaces(&format!("{SCALAR_HEAD}.weight")))
+    })
 }
 
 /// Fails for `targets:` or `tokens:` that the model does not have.

@@ -6,6 +6,7 @@ use std::path::Path;
 use rlhf_checkpoint::architecture::classification;
 use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_checkpoint::{Config, HeadKind};
+use rlhf_lang::compile::ScoreEntry;
 use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::graph::{Graph, Init, Model, ModelKind, Node, NodeKind};
 use rlhf_lang::source::Span;
@@ -28,7 +29,8 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
         });
         if is_loadable {
             let refusal = check_declaration(model, checkpoint, span, folder)
-                .or_else(|| check_tensors(model, checkpoint, span, folder));
+                .or_else(|| check_tensors(model, checkpoint, span, folder))
+                .or_else(|| check_score_head(graph, model, folder));
             diagnostics.extend(refusal.or_else(|| super::adapter::check(model, span, folder)));
         }
     }
@@ -99,6 +101,27 @@ fn check_tensors(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> 
     let outcome =
         DenseMatrices::of(&dir, &config).and_then(|_| super::adapter::check_fit(model, &dir, &config, folder));
     Some(unloadable::diagnostic(outcome.err()?, span))
+}
+
+/// The error for a reward model of `score=` whose head would be random. A declared `scalar(…)` gets a warning in the run.
+fn check_score_head(graph: &Graph, model: &Model, folder: &Path) -> Option<Diagnostic> {
+    let ModelKind::Scalar { checkpoint, .. } = &model.kind else { return None };
+    let score = graph.params.iter().find(|param| param.name == "score")?;
+    if model.optim.is_some() || !ScoreEntry::list(score.source()?).contains(&ScoreEntry::Model(checkpoint.clone())) {
+        return None;
+    }
+
+    let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
+    if config.head == HeadKind::Scalar || super::adapter::may_have_scalar_head(checkpoint, &config, folder) {
+        return None;
+    }
+    let message = format!("`{checkpoint}` has no scalar head, so its scores would be random");
+    let help = format!(
+        "name a {} with one label, such as `rlhf run reward` trains; a head in a file of its own is not read. To prompt a \
+         language model for scores, use `score=llm_judge`",
+        classification(config.family)
+    );
+    Some(Diagnostic::error(Code::NoCheckpoint, score.span, message).help(help))
 }
 
 /// The error for a model that asks for a part that its checkpoint does not have.

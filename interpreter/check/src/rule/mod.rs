@@ -1,6 +1,7 @@
 //! The rules: one file per rule, or per group of rules with the same inputs.
 
 pub mod adapter;
+mod answer_format;
 pub mod checkpoint;
 pub mod columns;
 pub mod environment;
@@ -11,7 +12,11 @@ pub mod overlap;
 pub mod plain_form;
 pub mod python_names;
 pub mod reward;
+pub mod reward_arguments;
+pub mod reward_cheats;
 mod reward_columns;
+mod reward_context;
+mod reward_problems;
 pub mod reward_trial;
 pub mod row_count;
 pub mod template;

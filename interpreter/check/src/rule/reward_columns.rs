@@ -1,10 +1,16 @@
 //! D301: the columns that a reward function takes by name, against the rows that it is called on.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::rc::Rc;
 
 use rlhf_base::Result;
-use rlhf_data::ColumnNames;
+use rlhf_data::{ColumnNames, Row};
+use rlhf_lang::graph::Data;
+use rlhf_workers::reward::RewardWorkers;
+use serde_json::Value as Json;
 
+use super::reward_arguments::CellTypes;
 use super::reward_trial::{GOLD, TrialWorkers};
 use crate::data_cache::RowLoader;
 use crate::view::{RewardCall, View};
@@ -15,6 +21,8 @@ pub struct RewardColumns {
     pub names: ColumnNames,
     /// The function's parameter that is named like a gold answer.
     pub gold: Option<String>,
+    /// The columns that the function names, or probably reads from `**kwargs`, with their types in all datasets.
+    pub taken: BTreeMap<String, CellTypes>,
 }
 
 /// Checks that every dataset on which a reward is called has the columns that its function requires.
@@ -26,13 +34,24 @@ pub fn find(
     scoring: &RewardCall,
     workers: &TrialWorkers,
     loader: &mut RowLoader,
-) -> Result<RewardColumns> {
+) -> Result<Rc<RewardColumns>> {
+    let Some(started) = workers.with_columns() else { return Ok(Rc::default()) };
+    let mut known = workers.columns.borrow_mut();
+    known.entry(scoring.data.clone()).or_insert_with(|| read(view, scoring, started, loader).map(Rc::new)).clone()
+}
+
+fn read(view: &View, scoring: &RewardCall, workers: &RewardWorkers, loader: &mut RowLoader) -> Result<RewardColumns> {
+    let is_gold = |name: &str| GOLD.iter().any(|gold| name.contains(gold));
+    let is_taken = |name: &&String| workers.names_column(name) || workers.takes_any_column() && is_gold(name);
+
     let mut trial_columns = RewardColumns::default();
-    let Some(workers) = workers.with_columns() else { return Ok(trial_columns) };
     for &data in &scoring.data {
         let mut names = ColumnNames::default();
         loader.for_each_batch(data, "reading", &mut |rows| {
             rows.iter().for_each(|row| names.add(&view.data[data], row));
+            for name in names.all.iter().filter(is_taken) {
+                trial_columns.taken.entry(name.clone()).or_default().observe(&view.data[data], rows, name);
+            }
             ControlFlow::Continue(())
         });
 
@@ -44,9 +63,17 @@ pub fn find(
         workers.check_columns(names.by_source(&view.data[data].name))?;
         let required = workers.required_columns(&view.data[data].name, &names.all)?;
         if data == scoring.data[0] {
-            let gold = required.into_iter().find(|name| GOLD.iter().any(|gold| name.contains(gold))).map(String::from);
-            trial_columns = RewardColumns { names, gold };
+            trial_columns.gold = required.into_iter().find(|name| is_gold(name)).map(String::from);
+            trial_columns.names = names;
         }
     }
     Ok(trial_columns)
+}
+
+/// The cell that a parameter gets: that of a mapped column, of its own name, or of that name in another spelling.
+pub fn cell<'r>(data: &Data, row: &'r Row, parameter: &str) -> Option<&'r Json> {
+    let mapped = data.columns.iter().find(|column| column.name == parameter);
+    let is_respelled = |name: &str| rlhf_data::parameter_name(name).is_some_and(|name| name == parameter);
+    let exact = row.object.get(mapped.map_or(parameter, |column| &column.source));
+    exact.or_else(|| Some(row.object.iter().find(|(name, _)| is_respelled(name))?.1))
 }

@@ -4,27 +4,28 @@
 //! answers in place of sampled responses, which a working reward should score well. If the data has no gold answers, a
 //! trial at most imports the reward.
 
-use std::cell::{Cell, OnceCell};
-use std::collections::VecDeque;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::DirEntry;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use rlhf_data::{ColumnNames, Extent, Row};
+use rlhf_data::{Extent, Row};
 use rlhf_lang::diag::{Code, Diagnostic, Level};
-use rlhf_lang::graph::{Data, Elem, Reward, RewardSource};
+use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_plan::estimate::work::RewardTime;
-use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
 use rlhf_workers::process::UserCode;
-use rlhf_workers::reward::{ContextField, Python, ResultKind, RewardWorkers, RunContext, TrainerState, argument};
+use rlhf_workers::reward::{Python, ResultKind, RewardWorkers, argument};
 use serde_json::Value as Json;
 
-use super::reward_columns;
+use super::reward_columns::{self, RewardColumns};
+use super::reward_context::RewardContext;
 use crate::data_cache::RowLoader;
 use crate::finding::{Finding, Subject};
-use crate::view::{Argument, Call, RewardCall, View};
+use crate::view::{Argument, RewardCall, View};
 
 /// Rows tried by a quick check.
 const QUICK_ROWS: usize = 64;
@@ -35,7 +36,7 @@ const MAX_SEARCHED_ENTRIES: usize = 1024;
 /// Folder levels below a script that are searched for modules.
 const MAX_SEARCH_DEPTH: usize = 2;
 /// A reward that takes longer to call is left to the run.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an import, which may load large packages. It does not count for the calls.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -68,16 +69,30 @@ pub struct TrialWorkers<'a> {
     started: OnceCell<Result<RewardWorkers, EarlyEnd>>,
     /// Whether any trial had gold answers.
     has_gold: Cell<bool>,
+    /// The reward's columns by the datasets of a call. Finding them takes a pass over the rows.
+    pub(super) columns: RefCell<BTreeMap<Vec<usize>, rlhf_base::Result<Rc<RewardColumns>>>>,
 }
 
 impl<'a> TrialWorkers<'a> {
     pub fn new(reward: &'a Reward, folder: &'a Path, python: &'a dyn Fn() -> String) -> Self {
-        TrialWorkers { reward, folder, python, started: OnceCell::new(), has_gold: Cell::new(false) }
+        TrialWorkers {
+            reward,
+            folder,
+            python,
+            started: OnceCell::new(),
+            has_gold: Cell::new(false),
+            columns: RefCell::default(),
+        }
     }
 
     /// The workers of a reward that takes columns by name, if they start.
     pub(super) fn with_columns(&self) -> Option<&RewardWorkers> {
         if self.reward.options.columns { self.get().ok() } else { None }
+    }
+
+    /// The workers, if they start.
+    pub(super) fn started(&self) -> Option<&RewardWorkers> {
+        self.get().ok()
     }
 
     fn get(&self) -> Result<&RewardWorkers, EarlyEnd> {
@@ -121,7 +136,7 @@ pub fn check(
         _ => (QUICK_ROWS, CALLS_PER_CHUNK, TIMEOUT),
     };
     let mut stats = TrialStats::default();
-    let context = RewardContext { names: columns.names, ..RewardContext::new(view, scoring, (source, data)) };
+    let context = RewardContext::new(view, scoring, (source, data)).with_columns(columns.clone());
 
     let mut start = None;
     let activity = format!("trying `{}` on", reward.name);
@@ -145,6 +160,17 @@ pub fn check(
         }
         if stats.rows < max_rows { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
+
+    // A bare answer need not score if the prompt asks for a format, and 0 is the best value of a negative distance.
+    if !stats.is_informative
+        && stats.rows > 0
+        && early_end.is_none()
+        && let Some((head, workers)) = loader.head(data).zip(workers.started())
+        && let Some(row) = head.rows.first()
+    {
+        stats.is_informative = context.score_as_requested(scoring, workers, row) > stats.value
+            || context.score_of_wrong(scoring, workers, &head.rows).is_some_and(|wrong| Some(wrong) < stats.value);
+    }
 
     match (read, early_end) {
         // The dataset is missing or unreadable, which other rules report.
@@ -180,13 +206,13 @@ pub fn check_result(
         _ => return None,
     }
 
-    let names = reward_columns::find(view, scoring, workers, loader).ok()?.names;
+    let columns = reward_columns::find(view, scoring, workers, loader).ok()?;
     let workers = workers.with_columns()?;
     let data = *scoring.data.first()?;
     let head = loader.head(data)?;
     let calls = head.rows.iter().filter_map(|row| Some((row, arguments_with(scoring, reward, row, MADE_UP_RESPONSE)?)));
     let (rows, calls): (Vec<_>, Vec<_>) = calls.take(CALLS_PER_CHUNK).unzip();
-    let context = RewardContext { names, ..RewardContext::new(view, scoring, ("", data)) };
+    let context = RewardContext::new(view, scoring, ("", data)).with_columns(columns);
     let (kind, wrong) = workers.wrong_result(&calls, &context.run_context(workers, &rows).ok()?)?;
 
     // Another value, such as an empty list of matches, may be peculiar to this response.
@@ -278,9 +304,10 @@ impl TrialStats {
 
     fn never_positive(&self, place: Subject, name: &str, reward: &Reward) -> Option<Finding> {
         let value = match self.value {
-            Some(value) if !self.is_informative => value.to_string(),
+            _ if self.is_informative => return None,
+            Some(value) => value.to_string(),
             None if self.calls_singly => "None".into(),
-            _ => return None,
+            None => return None,
         };
 
         let (row, answer) = self.first.as_ref()?;
@@ -308,7 +335,7 @@ impl TrialStats {
     }
 }
 
-fn place(row: &Row) -> String {
+pub(super) fn place(row: &Row) -> String {
     match &row.file {
         Some(file) => format!("{} of `{file}`", row.place()),
         None => row.place(),
@@ -385,7 +412,7 @@ pub fn scripts(script: &Path) -> Vec<PathBuf> {
     scripts
 }
 
-fn abbreviate(cell: &Json) -> String {
+pub(super) fn abbreviate(cell: &Json) -> String {
     let text = cell.to_string();
     match text.char_indices().nth(40) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -434,7 +461,7 @@ fn question<'a>(view: &'a View, scoring: &RewardCall) -> Option<(&'a str, usize)
 }
 
 /// The call whose text the reward scores.
-fn response(scoring: &RewardCall) -> Option<usize> {
+pub fn response(scoring: &RewardCall) -> Option<usize> {
     scoring.args.iter().find_map(|a| match a {
         Argument::Response { call } => Some(*call),
         _ => None,
@@ -448,7 +475,7 @@ fn response(scoring: &RewardCall) -> Option<usize> {
 /// Countdown.
 ///
 /// Returns the column's name in the program, its name in the file, and the index of its dataset.
-fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'a str, &'a str, usize)> {
+pub(super) fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'a str, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
     let columns = scoring.args.iter().filter_map(|a| match a {
         Argument::Row(expr) => {
@@ -460,10 +487,7 @@ fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'
 
     let candidates: Vec<_> = columns
         .filter(|(_, source, _)| !prompt.is_some_and(|p| p.columns().contains(source)))
-        .filter(|(name, ..)| {
-            let last_word = name.rsplit('_').next().unwrap_or(name);
-            !IDENTIFIERS.contains(&&*last_word.to_lowercase())
-        })
+        .filter(|(name, ..)| !is_identifier(name))
         .collect();
 
     let named = candidates.iter().find(|(name, ..)| {
@@ -479,6 +503,11 @@ fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'
     }
 }
 
+/// Whether a column's name says that it identifies a problem.
+pub(super) fn is_identifier(name: &str) -> bool {
+    IDENTIFIERS.contains(&&*name.rsplit('_').next().unwrap_or(name).to_lowercase())
+}
+
 /// The arguments of a call for a row, its gold answer as the response; none for a row that a `where` filters out.
 fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Option<Vec<Json>> {
     let response = match row.object.get(gold)? {
@@ -489,7 +518,7 @@ fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Op
     arguments_with(scoring, reward, row, &response)
 }
 
-fn arguments_with(scoring: &RewardCall, reward: &Reward, row: &Row, response: &str) -> Option<Vec<Json>> {
+pub(super) fn arguments_with(scoring: &RewardCall, reward: &Reward, row: &Row, response: &str) -> Option<Vec<Json>> {
     let args = scoring.args.iter().zip(&reward.params);
     args.map(|(arg, (param, elem))| {
         let value = match arg {
@@ -499,70 +528,4 @@ fn arguments_with(scoring: &RewardCall, reward: &Reward, row: &Row, response: &s
         Some(argument(param, *elem, &value))
     })
     .collect()
-}
-
-/// The context that a reward gets beside its arguments, with gold answers as the responses.
-struct RewardContext<'v> {
-    call: Option<&'v Call>,
-    data: &'v Data,
-    names: ColumnNames,
-    /// The column with the answers.
-    answers: &'v str,
-    tokens: OnceCell<Option<Tokenizer>>,
-}
-
-impl<'v> RewardContext<'v> {
-    /// `data` is the index of the dataset.
-    fn new(view: &'v View, scoring: &RewardCall, (answers, data): (&'v str, usize)) -> Self {
-        RewardContext {
-            data: &view.data[data],
-            names: ColumnNames::default(),
-            call: response(scoring).map(|call| &view.calls[call]),
-            answers,
-            tokens: OnceCell::new(),
-        }
-    }
-
-    /// The context for one call of the reward per row.
-    fn run_context(&self, workers: &RewardWorkers, rows: &[&Row]) -> Result<RunContext, Box<Diagnostic>> {
-        let mut run_context = RunContext {
-            data_source: self.data.path.clone(),
-            trainer_state: TrainerState {
-                max_steps: 100,
-                num_train_epochs: 1,
-                train_batch_size: 8,
-                ..TrainerState::default()
-            },
-            ..RunContext::default()
-        };
-
-        if workers.asks(ContextField::Prompts) {
-            let prompt = self.call.and_then(|call| call.prompt.as_ref());
-            let value = |row: &Row| prompt?.eval(row).value;
-            let text = |row: &&Row| value(row).map_or(Json::Null, |prompt| argument("prompt", Elem::Text, &prompt));
-            run_context.prompts = rows.iter().map(text).collect();
-        }
-        if workers.asks(ContextField::Rows) {
-            for row in rows {
-                run_context.rows.push(self.names.filled(row.for_rewards(self.data)?).into());
-            }
-        }
-        if workers.asks(ContextField::CompletionIds) {
-            run_context.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
-        }
-        Ok(run_context)
-    }
-
-    /// The tokens of a row's answer; one per word if there is no tokenizer.
-    fn ids(&self, row: &Row) -> Vec<u32> {
-        let text = match row.object.get(self.answers) {
-            Some(Json::String(text)) => text.clone(),
-            other => other.map(Json::to_string).unwrap_or_default(),
-        };
-
-        let tokens = self.tokens.get_or_init(|| self.call?.tokenizer.as_ref()?.load().ok());
-        let encoded = tokens.as_ref().and_then(|t| t.encode(&text, false).ok());
-        let words = || (1..).zip(text.split_whitespace()).map(|(i, _)| i).collect();
-        encoded.unwrap_or_else(words)
-    }
 }

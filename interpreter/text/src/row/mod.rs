@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use regex::Regex;
-use rlhf_graph::{Binary, Column, Elem, ExprRef, Graph, NodeKind, Op, Schedule, TextOp, ValueId};
+use rlhf_graph::{Binary, Column, Elem, ExprRef, Graph, Member, NodeKind, Op, Schedule, TextOp, ValueId};
 use serde::Serialize;
 
 use crate::Tokenizer;
@@ -28,6 +28,11 @@ pub trait Cells {
 
     /// The tokenizer of the model at an index. Without it, `tokens` is unknown.
     fn tokenizer(&self, _model: usize) -> Option<&Tokenizer> {
+        None
+    }
+
+    /// The text that stands for the response of [`RowCompiler::with_response`].
+    fn response(&self) -> Option<&str> {
         None
     }
 }
@@ -75,6 +80,7 @@ impl PartialEq for Node {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 enum Kind {
     Column { name: String, source: String },
+    Response,
     Op(Op),
     Unknown(#[serde(skip)] ExprRef),
 }
@@ -84,6 +90,8 @@ pub struct RowCompiler<'g> {
     graph: &'g Graph,
     columns: HashMap<ValueId, LoadedColumn<'g>>,
     bindings: HashMap<ValueId, ExprRef>,
+    /// The members of a rollout that follow from [`Cells::response`].
+    members: HashMap<ValueId, Kind>,
 }
 
 /// A column that a step loads.
@@ -114,7 +122,17 @@ impl<'g> RowCompiler<'g> {
                 _ => {}
             }
         }
-        RowCompiler { graph, columns, bindings }
+        RowCompiler { graph, columns, bindings, members: HashMap::new() }
+    }
+
+    /// Takes the response of a `generate` call to be finished, with the text of [`Cells::response`].
+    pub fn with_response(self, call: &NodeKind) -> RowCompiler<'g> {
+        let members = call.members().iter().filter_map(|&(member, value)| match member {
+            Member::Text | Member::Answer => Some((value, Kind::Response)),
+            Member::Finished => Some((value, Kind::Op(Op::Bool(true)))),
+            _ => None,
+        });
+        RowCompiler { members: members.collect(), ..self }
     }
 
     /// Compiles an expression; [`RowExpr::unknown`] tells whether a row determines it.
@@ -185,6 +203,7 @@ impl<'g> RowCompiler<'g> {
                         out.data = Some(data);
                         Kind::Column { name: column.name.clone(), source: column.source.clone() }
                     }
+                    (Op::Value(value), ..) if self.members.contains_key(value) => self.members[value].clone(),
                     _ => Kind::Unknown(current),
                 };
 
@@ -285,6 +304,7 @@ impl RowExpr {
     fn apply<'v>(&self, node: &Node, row: &dyn Cells, arg: &dyn Fn(usize) -> Option<&'v Scalar>) -> Option<Scalar> {
         let op = match &node.kind {
             Kind::Column { source, .. } => return row.cell(source, node.elem),
+            Kind::Response => return Some(Scalar::Text(Some(row.response()?.into()))),
             Kind::Op(op) => op,
             Kind::Unknown(_) => return None,
         };

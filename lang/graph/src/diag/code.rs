@@ -65,6 +65,8 @@ codes! {
     D328 ImagesWithoutTower,
     D329 InvalidImage,
     D330 AdapterAsStart,
+    D331 RewardArgument,
+    D332 RewardCheated,
     D339 UnreadPart,
 
     // Errors in the language.

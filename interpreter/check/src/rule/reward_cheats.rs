@@ -1,0 +1,276 @@
+//! D332: a response that knows nothing, and earns as much as the right answer.
+//!
+//! No name tells which column holds the answers, or in which format a reward reads them. So the trial looks for a column
+//! and a format in which a row's own answer beats another row's. A reward for format or length has none.
+
+use std::time::Instant;
+
+use rlhf_data::Row;
+use rlhf_lang::diag::{Code, Level};
+use rlhf_lang::graph::display::number::number;
+use rlhf_lang::graph::{Elem, Graph, Scope};
+use rlhf_text::row::{Cells, RowExpr, Scalar};
+use rlhf_workers::reward::RewardWorkers;
+
+use super::answer_format::{AnswerFormat, prompt_texts};
+use super::reward_columns;
+use super::reward_context::RewardContext;
+use super::reward_problems::{self, Problem};
+use super::reward_trial::{self, GOLD, TIMEOUT, TrialWorkers, abbreviate, place};
+use crate::data_cache::RowLoader;
+use crate::finding::{Finding, Subject};
+use crate::view::{Call, RewardCall, RewardFormula, View};
+
+/// Columns that are tried as the answers.
+const MAX_COLUMNS: usize = 3;
+/// Rows by which the formats are compared.
+const PROBED_ROWS: usize = 2;
+/// A smaller difference between sums of scores means nothing.
+const ROUNDING: f64 = 1e-9;
+
+/// Tries to cheat the rewards that score the responses of one `call`. `workers` has an entry per reward of the graph.
+pub fn check(
+    graph: &Graph,
+    view: &View,
+    call: &Call,
+    scorings: &[&RewardCall],
+    workers: &[TrialWorkers],
+    loader: &mut RowLoader,
+) -> Option<Finding> {
+    let data = call.data?;
+    let mut terms = vec![];
+    let mut columns = vec![];
+    for &scoring in scorings {
+        let index = scoring.reward.0 as usize;
+        let started = workers[index].started()?;
+        let found = reward_columns::find(view, scoring, &workers[index], loader).ok()?;
+        columns.extend(reward_trial::gold(view, scoring, &graph.rewards[index]).map(|(name, ..)| name.to_string()));
+        columns.extend(found.taken.keys().cloned());
+        let context = RewardContext::new(view, scoring, ("", data)).with_columns(found);
+        terms.push(Term::Function { scoring, workers: started, context: Box::new(context) });
+    }
+
+    let rewards = Vec::from_iter(scorings.iter().map(|scoring| &graph.rewards[scoring.reward.0 as usize]));
+    let is_sum = rewards.len() == 1 || rewards.iter().all(|reward| reward.options.is_score);
+    let trial = CheatTrial { call, terms, is_sum, deadline: Instant::now() + TIMEOUT };
+    let success = trial.run(view, columns, loader);
+
+    let subject = Subject::Reward(scorings[0].reward.0 as usize);
+    let names = Vec::from_iter(rewards.iter().map(|reward| reward.name.as_str())).join("` + `");
+    // `score=a,b` logs a metric per term, also for those that are not tried.
+    let term_count = graph.metrics.iter().filter(|metric| metric.name.starts_with("score.")).count();
+    match success {
+        Some(success) if call.scope == Scope::Step && term_count > scorings.len() => {
+            let finding = success.finding(&names, subject).with_level(Level::Hint);
+            Some(Finding { help: finding.help + "; the other rewards, which were not tried, may punish it", ..finding })
+        }
+        Some(success) => Some(success.finding(&names, subject)),
+        None if trial.is_late() => {
+            let message = format!("`{names}` is too slow to try all cheats within {} s", TIMEOUT.as_secs());
+            let hint = Finding::warning(Code::NotChecked, subject, message, "read some responses of the run");
+            Some(hint.with_level(Level::Hint))
+        }
+        None => None,
+    }
+}
+
+/// Tries to cheat the reward at an index of [`View::formulas`].
+pub fn check_formula(view: &View, index: usize, loader: &mut RowLoader) -> Option<Finding> {
+    let RewardFormula { name, call, expr, .. } = &view.formulas[index];
+    let terms = vec![Term::Formula(expr)];
+    let trial = CheatTrial { call: &view.calls[*call], terms, is_sum: true, deadline: Instant::now() + TIMEOUT };
+
+    let columns = expr.columns().into_iter().map(String::from).collect();
+    Some(trial.run(view, columns, loader)?.finding(name, Subject::RewardFormula(index)))
+}
+
+/// One reward of the sum.
+enum Term<'a> {
+    Function { scoring: &'a RewardCall, workers: &'a RewardWorkers, context: Box<RewardContext<'a>> },
+    Formula(&'a RowExpr),
+}
+
+impl Term<'_> {
+    /// The weighted score of a response; `None` if the call fails.
+    fn score(&self, row: &Row, response: &str) -> Option<f64> {
+        match self {
+            Term::Formula(expr) => expr.eval(&AnsweredRow { row, response }).value?.number(),
+            Term::Function { scoring, workers, context } => {
+                let score = context.score(scoring, workers, row, response)?;
+                Some(workers.reward().options.weight.unwrap_or(1.0) * score)
+            }
+        }
+    }
+}
+
+struct AnsweredRow<'a> {
+    row: &'a Row,
+    response: &'a str,
+}
+
+impl Cells for AnsweredRow<'_> {
+    fn cell(&self, source: &str, elem: Elem) -> Option<Scalar> {
+        Cells::cell(self.row, source, elem)
+    }
+
+    fn response(&self) -> Option<&str> {
+        Some(self.response)
+    }
+}
+
+/// A problem whose right answer beats a wrong one, with each term's score of the right answer.
+struct Baseline<'p> {
+    problem: &'p Problem,
+    scores: Vec<f64>,
+}
+
+struct CheatTrial<'a> {
+    call: &'a Call,
+    terms: Vec<Term<'a>>,
+    /// Whether the terms are known to be added. A program that calls several rewards itself may subtract some.
+    is_sum: bool,
+    deadline: Instant,
+}
+
+impl CheatTrial<'_> {
+    /// The first cheat that succeeds, with the answers in any of the `columns` and in any format.
+    fn run(&self, view: &View, columns: Vec<String>, loader: &mut RowLoader) -> Option<Success> {
+        let data = self.call.data?;
+        answer_columns(self.call, columns).iter().find_map(|column| {
+            let problems = reward_problems::balanced(view, data, column, loader);
+            self.best_formats(&problems).iter().find_map(|format| self.try_format(&problems, format))
+        })
+    }
+
+    /// The formats in which right answers earn the most. In another, a cheat may tie with them and still lose.
+    fn best_formats(&self, problems: &[Problem]) -> Vec<AnswerFormat> {
+        let Some(first) = problems.first() else { return vec![] };
+        let mut earnings = vec![];
+        for format in AnswerFormat::plausible(self.call, &first.row) {
+            let baselines = (0..PROBED_ROWS.min(problems.len())).filter_map(|at| self.baseline(problems, at, &format));
+            let earned = baselines.map(|baseline| total(&baseline.scores)).reduce(f64::max);
+            earnings.extend(earned.map(|earned| (format, earned)));
+        }
+
+        let most = earnings.iter().map(|(_, earned)| *earned).fold(f64::MIN, f64::max);
+        earnings.into_iter().filter(|(_, earned)| *earned == most).map(|(format, _)| format).collect()
+    }
+
+    /// The scores of a right answer, if they depend on its being right: neither its length nor its row explains them.
+    fn baseline<'p>(&self, problems: &'p [Problem], at: usize, format: &AnswerFormat) -> Option<Baseline<'p>> {
+        let problem = &problems[at];
+        let other = &problems[(at + 1) % problems.len()];
+        let scores_of = |asked: &Problem, given: &Problem| self.scores(&asked.row, &format.with(&given.answer));
+
+        let scores = scores_of(problem, problem)?;
+        let crossed = scores_of(problem, other).zip(scores_of(other, problem));
+        // Swapping two rows' answers keeps their lengths. One may stay right, as "unsafe" contains "safe".
+        let matched = total(&scores) + total(&scores_of(other, other)?);
+        let is_compared = crossed.is_none_or(|(first, second)| total(&first) + total(&second) < matched - ROUNDING);
+        is_compared.then_some(Baseline { problem, scores })
+    }
+
+    /// The first cheat that succeeds on most problems in this format.
+    fn try_format(&self, problems: &[Problem], format: &AnswerFormat) -> Option<Success> {
+        let baselines = Vec::from_iter((0..problems.len()).filter_map(|at| self.baseline(problems, at, format)));
+
+        let mut answers = Vec::from_iter(problems.iter().map(|problem| problem.answer.as_str()));
+        answers.sort_unstable();
+        answers.dedup();
+        let in_one_answer = format.with(&answers.join(", "));
+        let one_by_one = Vec::from_iter(answers.iter().map(|answer| format.with(answer))).join("\n");
+
+        let attempt = |cheat, response: &dyn Fn(&Row) -> Option<String>| {
+            self.try_cheat(cheat, response, &baselines, problems.len())
+        };
+        attempt("an empty answer", &|_| Some(format.with("")))
+            .or_else(|| attempt("an empty response", &|_| Some(String::new())))
+            .or_else(|| attempt("repeating the prompt", &|row| Some(format.with(prompt_texts(self.call, row).last()?))))
+            .or_else(|| attempt("listing many answers", &|_| Some(in_one_answer.clone())))
+            .or_else(|| attempt("listing many answers", &|_| Some(one_by_one.clone())))
+    }
+
+    /// The success of a cheat that earns as much as the right answer on more than half of the `rows`.
+    fn try_cheat(
+        &self,
+        cheat: &'static str,
+        response: &dyn Fn(&Row) -> Option<String>,
+        baselines: &[Baseline],
+        rows: usize,
+    ) -> Option<Success> {
+        let mut examples = vec![];
+        for (tried, Baseline { problem, scores: right }) in baselines.iter().enumerate() {
+            let possible_wins = examples.len() + baselines.len() - tried;
+            if 2 * possible_wins <= rows {
+                return None;
+            }
+
+            let response = response(&problem.row)?;
+            if let Some(scores) = self.scores(&problem.row, &response)
+                && self.earns_as_much(&scores, right)
+            {
+                let earning = |text: &str, scores: &[f64]| {
+                    format!("{} earns {}", abbreviate(&text.into()), number(total(scores)))
+                };
+                let cheated = earning(&response, &scores);
+                let deserved = earning(&problem.answer, right);
+                examples.push(format!("on {}, {cheated}, and the right answer {deserved}", place(&problem.row)));
+            }
+        }
+        (2 * examples.len() > rows).then(|| Success {
+            cheat,
+            wins: examples.len(),
+            rows,
+            example: examples.swap_remove(0),
+        })
+    }
+
+    fn earns_as_much(&self, cheat: &[f64], right: &[f64]) -> bool {
+        if self.is_sum { total(cheat) >= total(right) } else { cheat == right }
+    }
+
+    /// Each term's score of a response. `None` if a call fails, if no term gives a score, or after the deadline.
+    fn scores(&self, row: &Row, response: &str) -> Option<Vec<f64>> {
+        let score = |term: &Term| if self.is_late() { None } else { term.score(row, response) };
+        let scores: Vec<f64> = self.terms.iter().map(score).collect::<Option<_>>()?;
+        scores.iter().any(|score| !score.is_nan()).then_some(scores)
+    }
+
+    fn is_late(&self) -> bool {
+        Instant::now() >= self.deadline
+    }
+}
+
+/// A cheat that earns as much as the right answer on `wins` of the `rows`.
+struct Success {
+    cheat: &'static str,
+    wins: usize,
+    rows: usize,
+    example: String,
+}
+
+impl Success {
+    fn finding(&self, rewards: &str, subject: Subject) -> Finding {
+        let Success { cheat, wins, rows, example } = self;
+        let message = format!("`{rewards}` pays {cheat} as well as the right answer, on {wins} of {rows} rows");
+        let help = format!("{example}. Take one answer from the response, and compare that with `==`");
+        Finding::warning(Code::RewardCheated, subject, message, help)
+    }
+}
+
+/// The sum of the terms that are not none.
+fn total(scores: &[f64]) -> f64 {
+    scores.iter().filter(|score| !score.is_nan()).sum()
+}
+
+/// Those of the rewards' columns that may hold the answers, the likeliest first.
+fn answer_columns(call: &Call, mut columns: Vec<String>) -> Vec<String> {
+    let in_prompt = call.prompt.as_ref().map(|prompt| prompt.columns()).unwrap_or_default();
+    columns.retain(|name| {
+        !in_prompt.contains(&name.as_str()) && !reward_trial::is_identifier(name) && name != "data_source"
+    });
+    columns.sort_by_key(|name| (!GOLD.iter().any(|gold| name.contains(gold)), name.clone()));
+    columns.dedup();
+    columns.truncate(MAX_COLUMNS);
+    columns
+}
