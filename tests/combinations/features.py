@@ -100,6 +100,10 @@ FEATURES = {
     "task": Feature(0.3),
     # The task has the prompt and its settings, and the program adds a hint that depends on the row.
     "hint": Feature(0.6),
+    # The advantage also reads each reward of the task's score, and the reward of each turn.
+    "score_parts": Feature(0.6),
+    # `measure=` names a negative function that often fails.
+    "measure": Feature(0.6),
     "trl_forms": Feature(0.5),
     "selection": Feature(0.5, ["variance", "limit", "rounds", "rounds", "all-but-one", "one", "sometimes-empty"]),
     "train_over_selection": Feature(0.6),
@@ -295,6 +299,8 @@ def consistent(drawn: Features) -> Features:
 
     if not get("task") or get("agent") or get("prefix"):
         drop("hint")
+    if not get("task"):
+        drop("score_parts", "measure")
     if get("prefix") == "draft" and get("renormalize"):
         features["prefix"] = "trunk"
     if get("prefix") in ("trunk", "draft") and get("stale"):

@@ -102,19 +102,24 @@ class Program:
             "",
             *block(f"step over {', '.join(self.batches)}, iterations: {ITERATIONS}", step),
             "",
-            *block(f"eval every {EVAL_EVERY} over held_out", evaluation),
+            *block(f"eval every {EVAL_EVERY} over {self.held}", evaluation),
         ]
 
         body = "".join(line + "\n" for line in lines)
         used = {module: [name for name in names if name + "(" in body] for module, names in LIBRARY.items()}
         return "".join(f"use std.{module} {{ {', '.join(names)} }}\n" for module, names in used.items() if names) + body
 
+    @property
+    def held(self) -> str:
+        """The name of the held-out rows."""
+        return "held" if self.get("measure") else "held_out"
+
     def add_policy_and_data(self) -> None:
         values = ", nums: int[], truth: json" if self.get("row_values") else ""
         images = ", images: image[]" if self.get("images") else ""
         data = [
             f'data sums = jsonl("sums.jsonl") {{ question: text, answer: text{values}{images} }}',
-            f'data held_out = jsonl("held_out.jsonl") {{ question: text, answer: text{images} }}',
+            f'data {self.held} = jsonl("held_out.jsonl") {{ question: text, answer: text{images} }}',
         ]
         if self.get("task"):
             self.task = [*data, "fn score(roll: rollout) = (chars(roll.text) + chars(answer)) % 3"]
@@ -127,7 +132,7 @@ class Program:
                 prompt = self.prompt("question").replace(")", ', system: "so")')
                 self.task += ['param stop: text[] = ["z", "9"]', f"fn prompt() = {prompt}"]
                 columns.append("prompt")
-            self.items.append(f'use "{TASK}" {{ sums, held_out, score, {", ".join(columns)} }}')
+            self.items.append(f'use "{TASK}" {{ sums, {self.held}, score, {", ".join(columns)} }}')
         else:
             self.items += data
 
@@ -220,7 +225,11 @@ class Program:
                 f'reward given(response: text) -> float = python("absent.py:absent", timeout: 100, workers: {workers})'
             )
             rewards.append("given(roll.text)")
-        if self.get("task"):
+        if self.get("score_parts"):
+            self.before_training += ["scored = score(roll)", "each = reward_parts(scored)[R]"]
+            rewards += ["scored", "0.1 * sum(reward_weights(R) * (each - mean(each, G)) ^ 2, R)"]
+            self.advantage_terms.append("0.05 * suffix_sum(at_turns(r, T), T)")
+        elif self.get("task"):
             rewards.append("score(roll)")
 
         self.before_training.append("r = " + " + ".join(rewards))

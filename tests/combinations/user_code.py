@@ -119,6 +119,11 @@ def partial_score(final_response: str) -> int | None:
     return sum(final_response.encode()) % 4 or None
 
 
+def fragile_measure(final_response: str, answer: str) -> float:
+    """Negative, and fails on the held-out row whose answer has one digit."""
+    return -(1 + len(final_response)) / (len(answer) - 1)
+
+
 def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_info: Any, weight: float) -> float:
     """Fails unless all its arguments are of one row."""
     index = extra_info["index"]

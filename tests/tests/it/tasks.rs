@@ -113,3 +113,28 @@ fn slow_inspect_flag_bounds_the_record_of_long_responses() {
 fn slow_manual_examples_run_as_written() {
     assert_script_passes("tests/tasks/guides.py", "docs");
 }
+
+#[test]
+fn check_finds_the_cheats_of_a_reward() {
+    assert_script_passes("tests/tasks/sound_rewards.py", "Cheats");
+}
+
+#[test]
+fn failed_rewards_never_win() {
+    assert_script_passes("tests/tasks/sound_rewards.py", "Failures");
+}
+
+#[test]
+fn rewards_get_the_arguments_that_they_expect() {
+    assert_script_passes("tests/tasks/sound_rewards.py", "Arguments");
+}
+
+#[test]
+fn scores_keep_their_parts() {
+    assert_script_passes("tests/tasks/sound_rewards.py", "Parts");
+}
+
+#[test]
+fn measure_is_reported_and_not_trained_on() {
+    assert_script_passes("tests/tasks/sound_rewards.py", "Measure");
+}

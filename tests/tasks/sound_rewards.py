@@ -1,0 +1,307 @@
+"""Cheats, failures, arguments and parts of rewards, and the measure beside them. `tasks.rs` starts these tests."""
+
+import contextlib
+import io
+import json
+import re
+import string
+import unittest
+from pathlib import Path
+
+import rlhf
+from runs import ROOT, SMALL, Scene, command, weights, write_rows
+
+LABELS = ["red", "green", "blue"]
+REWARDS = r"""
+import re
+
+def contains(response, colour):
+    return colour in response
+
+def is_part(response, colour):
+    return response in colour
+
+def in_any_box(completions, colour, **kwargs):
+    return [gold in re.findall(r"\\boxed{(.*?)}", text) for text, gold in zip(completions, colour)]
+
+def by_keyword(completions, **kwargs):
+    return [gold in text for text, gold in zip(completions, kwargs["label"])]
+
+def in_tags(response, answer):
+    return answer in response.partition("<PICK>")[2]
+
+def distance(response, answer):
+    return -abs(float(response) - answer)
+
+def letters(response):
+    return len(response)
+
+def exact(response, colour):
+    return response.strip() == colour
+
+def last_word(response, colour):
+    return response.split()[-1] == colour
+
+def words(response):
+    return len(response.split())
+
+def within_budget(response, budget):
+    return len(response) <= budget
+
+def checksum(response):
+    return sum(response.encode()) % 5
+
+def hundredfold(response):
+    return 100 * checksum(response)
+
+def error(response):
+    return 4 / checksum(response)
+
+def closeness(response):
+    return -error(response)
+
+def broken_later(response, trainer_state):
+    assert trainer_state.global_step == 0
+    return -3
+
+def of_messages(completions, prompts, **kwargs):
+    return [(turns[0]["role"], prompt[-1]["role"]) == ("assistant", "user") for turns, prompt in zip(completions, prompts)]
+
+def with_itself(final_response, response):
+    return final_response == response
+
+def progress(response, colour, trainer_state):
+    return trainer_state.global_step * len(colour)
+
+class Fragile:
+    def reset(self):
+        pass
+
+    def step(self, text):
+        return "", closeness(text), True
+
+class Game:
+    def reset(self):
+        self.turn = 0
+
+    def step(self, text):
+        self.turn += 1
+        return "again", 10.0 ** self.turn, self.turn == 2
+"""
+TASK = [*SMALL, "prompts=rows.jsonl"]
+ONE_WORD_TURNS = ["base=./model", "limit=64", f"stop={json.dumps(list(string.ascii_lowercase))}"]
+
+
+class Colours(Scene):
+    def setUp(self):
+        super().setUp()
+        Path("reward.py").write_text(REWARDS)
+        self.write_colours("thing", LABELS * 4)
+        write_rows("held.jsonl", [self.row(f"other {row}", "blue") for row in range(3)])
+
+    def row(self, prompt, colour):
+        return {"prompt": prompt, "colour": colour, "budget": len(prompt), "chosen": "a", "rejected": "b"}
+
+    def write_colours(self, question, colours):
+        write_rows("rows.jsonl", [self.row(f"{question} {row}", colour) for row, colour in enumerate(colours)])
+
+    def findings(self, code, *words):
+        status, output = command("check", *words, "--format=json")
+        found = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+        self.assertLessEqual({one["code"] for one in found if one["level"] == "error"}, {code}, output)
+        self.assertIn(status, [0, 1], output)
+        return [f"{one['level']}: {one['message']}; {one['help']}" for one in found if one["code"] == code]
+
+
+class Cheats(Colours):
+    def cheats(self, functions, *words):
+        score = ",".join(f"reward.py:{function}" for function in functions.split())
+        return self.findings("D332", "grpo", *TASK, f"score={score}", *words)
+
+    def test_check_shows_the_response_that_succeeds(self):
+        [listed] = self.cheats("contains")
+        self.assertIn('"blue, green, red" earns 1, and the right answer "red" earns 1', listed)
+        self.assertIn("an empty answer", *self.cheats("is_part"))
+        self.assertIn("boxed{blue}", *self.cheats("in_any_box"))
+
+        self.write_colours("red, green or blue?", LABELS * 4)
+        self.assertIn("repeating the prompt", *self.cheats("contains"))
+        self.write_colours("thing", ["safe"] * 300 + ["unsafe"] * 300)
+        self.assertIn("listing", *self.cheats("contains"))
+
+    def test_distance_that_is_at_most_zero_gets_no_warning(self):
+        write_rows("rows.jsonl", [{"prompt": f"thing {row}", "answer": row} for row in range(6)])
+        self.assertIn("no problems", command("check", "grpo", *TASK, "score=reward.py:distance")[1])
+
+    def test_sound_rewards_and_those_of_length_get_no_warning(self):
+        # The last word of a list is the commonest answer.
+        self.write_colours("thing", ["red"] * 11 + ["blue"])
+        for functions in ["exact", "last_word", "words", "within_budget", "exact within_budget"]:
+            self.assertEqual(self.cheats(functions), [], functions)
+
+    def test_weighted_sum_is_judged(self):
+        self.assertEqual(self.cheats("contains words", "weights=1,-0.5"), [])
+        self.assertIn("`exact` + `words`", *self.cheats("exact words", "weights=1,1"))
+        self.assertEqual(self.cheats("exact contains", "weights=1,0.1"), [])
+        self.write_colours("thing", ["red", "blue", "green"] * 4)
+        self.assertEqual(self.cheats("exact letters", "weights=1,-0.01"), [])
+
+    def test_format_that_the_prompt_asks_for_is_tried(self):
+        words = ["grpo", *TASK, "score=reward.py:in_tags"]
+        write_rows("rows.jsonl", [{"prompt": f"thing {row}", "answer": LABELS[row % 3]} for row in range(6)])
+        self.assertIn("always 0", *self.findings("D313", *words))
+        self.assertEqual(self.findings("D313", *words, "system=Answer in <PICK> tags."), [])
+        self.assertIn("<PICK>blue, green", *self.findings("D332", *words, "system=Answer in <PICK> tags."))
+
+    def test_sorted_labels_in_kwargs_are_found(self):
+        write_rows("rows.jsonl", [{"prompt": f"thing {row}", "label": LABELS[row // 400]} for row in range(1200)])
+        self.assertIn("listing", *self.cheats("by_keyword"))
+
+    def test_expression_is_tried_like_a_function(self):
+        task = 'data rows = jsonl("rows.jsonl") { prompt: text, colour: text }\nfn score(roll: rollout) = '
+        Path("lenient.rlhf").write_text(task + "roll.finished and contains(lower(roll.text), colour)\n")
+        Path("strict.rlhf").write_text(task + "trim(roll.text) == colour\n")
+        self.assertIn("listing", *self.findings("D332", "grpo", *SMALL, "task=lenient.rlhf"))
+        self.assertEqual(self.findings("D332", "grpo", *SMALL, "task=strict.rlhf"), [])
+
+    def test_untried_service_makes_it_a_hint(self):
+        [found] = self.findings("D332", "grpo", *TASK, "score=reward.py:contains,http://scorer.invalid/score")
+        self.assertRegex(found, "^hint: .*not tried")
+
+    def test_run_warns_of_its_reward_and_of_its_measure(self):
+        write_rows("held.jsonl", [self.row(f"other {colour}", colour) for colour in LABELS])
+        words = ["score=reward.py:contains", "measure=reward.py:is_part", "held=held.jsonl", "steps=1"]
+        _, output = command("run", "grpo", *TASK, *words, "--threads=1")
+        self.assertIn("`score` pays listing", output)
+        self.assertIn("`measure` pays an empty", output)
+
+    def test_readmes_reward_is_sound(self):
+        Path("readme.py").write_text(re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1])
+        self.write_colours("red, green or blue?", LABELS * 4)
+        words = ["grpo", *TASK, "prompts.answer=colour", "score=readme.py:score"]
+        self.assertEqual(self.findings("D332", *words) + self.findings("D313", *words), [])
+
+
+class Failures(Colours):
+    def rewards(self, *words, out):
+        """The rewards of the failed responses and of the others, and the run's warnings."""
+        run = self.train("grpo", *TASK, "steps=1", *words, out=out)
+        failed, scored = set(), set()
+        for sample in run.samples:
+            (scored if sum(sample["response"].encode()) % 5 else failed).add(sample["reward"])
+        return failed, scored, json.dumps(run.diagnostics)
+
+    def test_failure_gets_the_lowest_weighted_score(self):
+        for out, words in enumerate(
+            [["score=reward.py:closeness", "--ranks=2"], ["score=reward.py:error", "weights=-2"]]
+        ):
+            failed, scored, warnings = self.rewards(*words, out=f"run{out}")
+            self.assertEqual(failed, {min(scored)})
+            self.assertIn("the worst score of the batch", warnings)
+
+    def test_failure_of_a_positive_reward_gets_zero(self):
+        self.assertEqual(self.rewards("score=reward.py:error", out="run")[0], {0})
+
+    def test_written_otherwise_is_obeyed_with_a_warning(self):
+        failed, _, warnings = self.rewards("score=reward.py:closeness", "score.otherwise=0", out="run")
+        self.assertEqual(failed, {0})
+        self.assertIn("outranks", warnings)
+
+    def test_rows_that_newly_fail_are_no_gain(self):
+        words = ["score=reward.py:broken_later", "held=held.jsonl", "steps=1", "--ranks=2", "--threads=1"]
+        _, output = command("run", "grpo", *TASK, *words, "--keep-best=held_reward", "--out=run")
+        self.assertRegex(output, r"change +0 ± 0 in held_reward .*scoring failed on 3")
+        self.assertFalse(Path("run/checkpoint-best").exists())
+
+    def test_sweep_names_a_run_whose_evaluation_failed(self):
+        words = ["score=reward.py:broken_later", "held=held.jsonl", "steps=1", "lr=0,1e-3", "--threads=1"]
+        self.assertIn("failed on 100 % of the last evaluation", command("sweep", "grpo", *TASK, *words)[1])
+
+    def test_failed_episodes_are_marked_and_a_paying_otherwise_is_named(self):
+        Path("fragile.rlhf").write_text(
+            'data games = jsonl("rows.jsonl") { prompt: text }\n'
+            'env game() = python("reward.py:Fragile", turns: 1, timeout: 100, otherwise: 0, workers: 1)\n'
+            "fn prompt() = chat(prompt)\n"
+            "fn sampling() = { with: game() }\n"
+        )
+        write_rows("held.jsonl", [{"prompt": letter * 3} for letter in string.ascii_letters])
+        run = self.train("grpo", "task=fragile.rlhf", *ONE_WORD_TURNS, "held=held.jsonl", "steps=1")
+        self.assertIn("making `game` fail pays", json.dumps(run.diagnostics))
+
+        rows = map(json.loads, Path("run/eval-rows/1.jsonl").read_text().splitlines())
+        marks = {(row["responses"][0]["end"] == "failed", "held_reward" in row.get("failed", [])) for row in rows}
+        self.assertEqual(marks, {(True, True), (False, False)})
+
+    def test_quiet_run_prints_warnings_alone(self):
+        params = dict(word.split("=") for word in [*TASK, "steps=1", "score=reward.py:error"])
+        with contextlib.redirect_stderr(io.StringIO()) as printed:
+            rlhf.run("grpo", quiet=True, options={"threads": 1}, **params).wait()
+        self.assertIn("ZeroDivisionError", printed.getvalue())
+        self.assertNotIn("tok/s", printed.getvalue())
+
+    def test_language_model_is_refused_as_a_score(self):
+        for program in ["grpo", "ppo"]:
+            self.assertRegex(*self.findings("D315", program, *TASK, "score=./model"), "^error: .*no scalar head")
+
+
+class Arguments(Colours):
+    def test_error_offers_the_setting_that_passes_messages(self):
+        words = ["grpo", *TASK, "steps=1", "score=reward.py:of_messages"]
+        _, output = command("run", *words, "--threads=1", "--json")
+        run = self.train(*words, re.search(r"add `(score\.\S+)`", output)[1])
+        self.assertEqual({sample["reward"] for sample in run.samples}, {1})
+
+    def test_column_that_the_response_hides_is_named(self):
+        self.assertEqual(self.findings("D331", "grpo", *TASK, "score=reward.py:with_itself"), [])
+        write_rows("rows.jsonl", [{"prompt": f"thing {row}", "response": "red"} for row in range(4)])
+        self.assertIn("prompts.gold=response", *self.findings("D331", "grpo", *TASK, "score=reward.py:with_itself"))
+        self.assertEqual(self.findings("D331", "grpo", *TASK, "score=reward.py:words"), [])
+
+    def test_column_of_mixed_types_is_named_if_the_reward_takes_it(self):
+        self.write_colours("thing", [*LABELS, 4])
+        self.assertIn('"red" in row 1', *self.findings("D331", "grpo", *TASK, "score=reward.py:exact"))
+        self.assertEqual(self.findings("D331", "grpo", *TASK, "score=reward.py:within_budget"), [])
+
+
+class Parts(Colours):
+    def test_gdpo_ignores_the_unit_of_a_reward(self):
+        advantages = []
+        for name in ["checksum", "hundredfold"]:
+            run = self.train(
+                "gdpo", *TASK, "steps=1", f"score=reward.py:error,reward.py:{name}", "--inspect=1", out=name
+            )
+            advantages.append([row["adv"] for row in run.batches[0].responses])
+        self.assertGreater(max(advantages[0]), 1)
+        self.assertLess(max(abs(a - b) for a, b in zip(*advantages, strict=True)), 1e-3)
+
+    def test_second_turn_is_not_credited_with_the_firsts_reward(self):
+        words = ["task=game.rlhf", *ONE_WORD_TURNS, "weights=2", "beta=0", "steps=1"]
+        run = self.train("reinforce_pp", *words, "--inspect=1")
+        self.assertEqual({token["ret"] for token in run.batches[0].tokens}, {220, 200})
+
+
+class Measure(Colours):
+    def test_measure_leads_the_summary_and_changes_no_weight(self):
+        for program, *words in [
+            ["grpo", "prompts=rows.jsonl", "score=reward.py:checksum"],
+            ["sft", "demos=rows.jsonl", "demos.completion=colour"],
+            ["dpo", "pairs=rows.jsonl"],
+        ]:
+            words += [*SMALL, "steps=2", "held=held.jsonl"]
+            _, output = command("run", program, *words, "measure=reward.py:progress", "--threads=1", f"--out={program}")
+            self.assertRegex(output, r"change +\+8 ± 0 in held_measure")
+            self.assertEqual(
+                weights(rlhf.load_run(program)), weights(self.train(program, *words, out=f"{program}-plain"))
+            )
+
+    def test_measure_without_responses_is_refused(self):
+        measure = "measure=reward.py:exact"
+        self.assertIn("held=0.1", *self.findings("E013", "grpo", *TASK, "score=reward.py:exact", measure))
+        self.assertIn("language model", *self.findings("E013", "reward", *SMALL, measure))
+
+    def test_check_finds_a_measures_missing_column(self):
+        self.assertIn("`colour`", *self.findings("D301", "sft", "base=./model", "measure=reward.py:exact"))
+
+
+if __name__ == "__main__":
+    unittest.main()
