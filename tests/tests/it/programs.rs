@@ -156,6 +156,13 @@ fn own_task_tutorial_trains_as_written() {
     let sample = scene.lines(&format!("{run}/samples.jsonl"))[0].to_string();
     assert!(sample.contains("shipping or account?"), "{sample}");
     assert!(scene.path(run).join("policy/model.safetensors").is_file());
+
+    let stages = Vec::from_iter(blocks(page, "sh")[2].lines().map(|line| Vec::from_iter(line.split(' ').skip(2))));
+    scene.train(&[&stages[0][..], &["base=./model", "--iterations=1"]].concat());
+    scene.train(&[&stages[1][..], &["--iterations=1"]].concat());
+    for run in [run, "runs/sft-1", "runs/grpo-2"] {
+        assert!(scene.metrics(run, "eval")[0]["metrics"]["held_measure"].is_number(), "{run}");
+    }
 }
 
 const PORTS: &str = include_str!("../../../docs/start/from-trl-and-verl.md");
