@@ -65,6 +65,12 @@ impl Sema<'_> {
         let Some((rollout, weight)) = episodes.find_map(|id| Some((id, self.weight_of_reward(score, id)?))) else {
             return self.at_last((score, at), tokens, span).map(Val::Expr);
         };
+        if !weight.is_normal() {
+            let message = "this score is not linear in the episode's reward, so all of it goes on the last token";
+            let help = "apply the formula to `turn_reward` of the rollout, or write `at_last` if that is meant";
+            self.report(Diagnostic::warning(Code::RewardIntoTokenAxis, at, message).help(help));
+            return self.at_last((score, at), tokens, span).map(Val::Expr);
+        }
 
         let weight = (self.number(weight, false, span), span);
         let [total, per_turn] = ["reward", "turn_reward"].map(|name| {
@@ -101,7 +107,8 @@ impl Sema<'_> {
         Some(stacked)
     }
 
-    /// The constant factor with which an episode's reward is a summand of `score`; `None` if it is not one.
+    /// The constant factor with which an episode's reward is a summand of `score`. It is 0 if the score reads the reward
+    /// only in other ways, and `None` if not at all.
     fn weight_of_reward(&self, score: ExprRef, rollout: RolloutId) -> Option<f64> {
         let members = self.nodes.iter().find(|node| node.kind.rollout() == Some(rollout))?.kind.members();
         let reward = Op::Value(members.iter().find(|(member, _)| *member == Member::Reward)?.1);
@@ -109,11 +116,11 @@ impl Sema<'_> {
 
         // Operands precede their expression, so taking the last first visits each expression once.
         let mut factors = BTreeMap::from([(score, 1.0)]);
-        let mut weight = 0.0_f64;
+        let mut weight = None;
         while let Some((id, factor)) = factors.pop_last() {
             let expr = self.graph.expr(id);
             if expr.op == reward {
-                weight += factor;
+                *weight.get_or_insert(0.0) += factor;
             }
             let summands = match (&expr.op, &expr.args[..]) {
                 (Op::Binary(Binary::Add), &[a, b]) => vec![(a, 1.0), (b, 1.0)],
@@ -125,11 +132,14 @@ impl Sema<'_> {
                 (Op::Binary(Binary::Div), &[a, b]) => Vec::from_iter(Some(a).zip(constant(b).map(f64::recip))),
                 _ => Vec::from_iter(self.bound_expression(id).zip(Some(1.0))),
             };
-            for (summand, scale) in summands {
+            if summands.is_empty() {
+                expr.args.iter().for_each(|operand| _ = factors.entry(*operand).or_default());
+            }
+            for (summand, scale) in summands.into_iter().filter(|(_, scale)| *scale != 0.0) {
                 *factors.entry(summand).or_default() += factor * scale;
             }
         }
-        weight.is_normal().then_some(weight)
+        weight
     }
 
     /// The expression that a name is bound to, if `x` reads such a name.
