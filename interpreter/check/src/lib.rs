@@ -370,7 +370,9 @@ impl Session {
                 && let Some(key) = result_cache::key(&("cheats", keys, &metrics, &view.filters))
             {
                 findings.extend(self.cache.get_or_compute(&key, || {
-                    Some(Vec::from_iter(rule::reward_cheats::check(graph, view, call, &scorings, workers, loader)))
+                    let finding = rule::reward_cheats::check(graph, view, call, &scorings, workers, loader);
+                    let has_started = |scoring: &&RewardCall| workers[scoring.reward.0 as usize].started().is_some();
+                    scorings.iter().all(has_started).then(|| Vec::from_iter(finding))
                 }));
             }
         }

@@ -16,7 +16,7 @@ use super::answer_format::{AnswerFormat, prompt_texts};
 use super::reward_columns;
 use super::reward_context::RewardContext;
 use super::reward_problems::{self, Problem};
-use super::reward_trial::{self, GOLD, TIMEOUT, TrialWorkers, abbreviate, place};
+use super::reward_trial::{self, TIMEOUT, TrialWorkers, abbreviate, is_gold, place};
 use crate::data_cache::RowLoader;
 use crate::finding::{Finding, Subject};
 use crate::view::{Call, RewardCall, RewardFormula, View};
@@ -263,13 +263,13 @@ fn total(scores: &[f64]) -> f64 {
     scores.iter().filter(|score| !score.is_nan()).sum()
 }
 
-/// Those of the rewards' columns that may hold the answers, the likeliest first.
+/// The rewards' columns that may hold the answers, the likeliest first.
 fn answer_columns(call: &Call, mut columns: Vec<String>) -> Vec<String> {
     let in_prompt = call.prompt.as_ref().map(|prompt| prompt.columns()).unwrap_or_default();
     columns.retain(|name| {
         !in_prompt.contains(&name.as_str()) && !reward_trial::is_identifier(name) && name != "data_source"
     });
-    columns.sort_by_key(|name| (!GOLD.iter().any(|gold| name.contains(gold)), name.clone()));
+    columns.sort_by_key(|name| (!is_gold(name), name.clone()));
     columns.dedup();
     columns.truncate(MAX_COLUMNS);
     columns

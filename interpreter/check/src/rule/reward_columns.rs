@@ -11,7 +11,7 @@ use rlhf_workers::reward::RewardWorkers;
 use serde_json::Value as Json;
 
 use super::reward_arguments::CellTypes;
-use super::reward_trial::{GOLD, TrialWorkers};
+use super::reward_trial::{TrialWorkers, is_gold};
 use crate::data_cache::RowLoader;
 use crate::view::{RewardCall, View};
 
@@ -41,7 +41,6 @@ pub fn find(
 }
 
 fn read(view: &View, scoring: &RewardCall, workers: &RewardWorkers, loader: &mut RowLoader) -> Result<RewardColumns> {
-    let is_gold = |name: &str| GOLD.iter().any(|gold| name.contains(gold));
     let is_taken = |name: &&String| workers.names_column(name) || workers.takes_any_column() && is_gold(name);
 
     let mut trial_columns = RewardColumns::default();

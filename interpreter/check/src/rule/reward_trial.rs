@@ -47,7 +47,13 @@ const TIME_FOR_ALL: Duration = Duration::from_secs(60);
 /// Last words of the name of a column that identifies a problem, and is no answer to it.
 const IDENTIFIERS: [&str; 5] = ["id", "idx", "index", "seed", "uid"];
 /// Usual names of the column with the gold answer.
-pub(super) const GOLD: [&str; 7] = ["answer", "solution", "label", "gold", "reference", "expected", "truth"];
+const GOLD: [&str; 7] = ["answer", "solution", "label", "gold", "reference", "expected", "truth"];
+
+/// Whether a column is named like one of gold answers.
+pub(super) fn is_gold(column: &str) -> bool {
+    let column = column.to_lowercase();
+    GOLD.iter().any(|gold| column.contains(gold))
+}
 
 /// The outcome of trying a reward.
 #[derive(Debug)]
@@ -91,7 +97,7 @@ impl<'a> TrialWorkers<'a> {
     }
 
     /// The workers, if they start.
-    pub(super) fn started(&self) -> Option<&RewardWorkers> {
+    pub fn started(&self) -> Option<&RewardWorkers> {
         self.get().ok()
     }
 
@@ -490,10 +496,7 @@ pub(super) fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) ->
         .filter(|(name, ..)| !is_identifier(name))
         .collect();
 
-    let named = candidates.iter().find(|(name, ..)| {
-        let name = name.to_lowercase();
-        GOLD.iter().any(|g| name.contains(g))
-    });
+    let named = candidates.iter().find(|(name, ..)| is_gold(name));
     let takes_only_texts = reward.params.iter().all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
     match (named, &candidates[..]) {
         (Some(named), _) => Some(*named),
