@@ -28,3 +28,10 @@ pub struct EvalRow {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<String>,
 }
+
+impl EvalRow {
+    /// Whether the row's value of a metric stands for a failed reward.
+    pub fn has_failed(&self, metric: &str) -> bool {
+        self.failed.iter().any(|name| name == metric)
+    }
+}

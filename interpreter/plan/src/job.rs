@@ -523,10 +523,15 @@ pub enum Event {
 /// The metric `NAME/failed` of every external reward and environment: the fraction of its calls that failed.
 pub const FAILED: &str = "failed";
 
+/// The `NAME` of a metric `NAME/failed`.
+pub fn failing_reward(metric: &str) -> Option<&str> {
+    metric.strip_suffix(FAILED)?.strip_suffix('/')
+}
+
 /// Whether a metric is worth showing: a failure rate is not while it is 0 in all `reports`.
 pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
     let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
-    name.rsplit_once('/').is_none_or(|(_, last)| last != FAILED) || reports.into_iter().any(has_failures)
+    failing_reward(name).is_none() || reports.into_iter().any(has_failures)
 }
 
 /// The metrics and timings of one iteration or evaluation.

@@ -3,7 +3,7 @@
 //! Only a sweep of several programs shows wall times. Repeating any other sweep therefore gives identical files.
 
 use rlhf_graph::display::number::count;
-use rlhf_plan::job::FAILED;
+use rlhf_plan::job::failing_reward;
 
 use crate::comparison::{self, Metrics};
 use crate::costs::{self, CostTable};
@@ -52,12 +52,9 @@ impl Sweep {
     /// The sentences that qualify the table of results.
     pub fn notes(&self) -> Vec<String> {
         let failures = self.variants.iter().flat_map(|variant| &variant.runs).filter_map(|run| {
-            let shares = run.evals.last()?.metrics.iter().filter_map(|(name, share)| {
-                let (reward, last) = name.rsplit_once('/')?;
-                (last == FAILED).then_some((reward, (*share)?))
-            });
+            let shares = run.evals.last()?.metrics.iter().filter_map(|(name, share)| failing_reward(name).zip(*share));
             let (reward, share) = shares.filter(|(_, share)| *share > 0.0).max_by(|a, b| a.1.total_cmp(&b.1))?;
-            let percent = (100.0 * share).ceil();
+            let percent = (100.0 * share).round().max(1.0);
             Some(format!(
                 "{}: `{reward}` failed on {percent} % of the last evaluation, and a failure is no gain.",
                 run.name

@@ -70,14 +70,10 @@ fn comparable_values([earlier, later]: [&EvalRow; 2], name: &str) -> Option<[f64
     let before = value(earlier, name)?;
     let after = value(later, name)?;
     Some(match direction(name) {
-        _ if !has_failed(later, name) => [before, after],
+        _ if !later.has_failed(name) => [before, after],
         Some(Direction::LowerIsBetter) => [before, after.max(before)],
         _ => [before, after.min(before)],
     })
-}
-
-fn has_failed(row: &EvalRow, name: &str) -> bool {
-    row.failed.iter().any(|metric| metric == name)
 }
 
 impl Gain {
@@ -109,7 +105,7 @@ impl Gain {
             rose: pairs.iter().filter(|pair| pair.change() > 0.0).count(),
             fell: pairs.iter().filter(|pair| pair.change() < 0.0).count(),
             unpaired: rows - pairs.len(),
-            failed: pairs.iter().filter(|pair| has_failed(pair.rows[1], name)).count(),
+            failed: pairs.iter().filter(|pair| pair.rows[1].has_failed(name)).count(),
         })
     }
 

@@ -114,7 +114,7 @@ impl Saver<'_> {
 /// Whether rows have a value of the metric, and a reward that it reads has failed on each of them.
 pub(super) fn all_failed(rows: &[EvalRow], metric: &str) -> bool {
     let mut measured = rows.iter().filter(|row| row.metrics.contains_key(metric)).peekable();
-    measured.peek().is_some() && measured.all(|row| row.failed.iter().any(|name| name == metric))
+    measured.peek().is_some() && measured.all(|row| row.has_failed(metric))
 }
 
 /// The rows on which a metric reads `otherwise:`, of a reward or of the environment of one of the `calls`.
