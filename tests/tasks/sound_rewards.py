@@ -197,7 +197,24 @@ class Failures(Colours):
         ):
             failed, scored, warnings = self.rewards(*words, out=f"run{out}")
             self.assertEqual(failed, {min(scored)})
-            self.assertIn("the worst score of the batch", warnings)
+            self.assertIn("the worst score", warnings)
+
+    def test_batch_that_fails_whole_gets_the_earlier_worst_also_after_resuming(self):
+        words = [
+            "remax",
+            "base=./model",
+            "prompts=rows.jsonl",
+            "steps=2",
+            "batch=2",
+            "limit=8",
+            "score=reward.py:broken_later",
+        ]
+        whole = self.train(*words, "--ranks=2", out="whole")
+        self.train(*words, "--iterations=1", "--ranks=2", out="resumed")
+        status, output = command("run", "--resume=resumed")
+        self.assertEqual(status, 0, output)
+        for run in [whole, rlhf.load_run("resumed")]:
+            self.assertEqual([(row["reward"], row["greedy"]) for row in run.metrics], [(-3, -3)] * 2)
 
     def test_failure_of_a_positive_reward_gets_zero(self):
         self.assertEqual(self.rewards("score=reward.py:error", out="run")[0], {0})
@@ -278,6 +295,13 @@ class Parts(Colours):
         words = ["task=game.rlhf", *ONE_WORD_TURNS, "weights=2", "beta=0", "steps=1"]
         run = self.train("reinforce_pp", *words, "--inspect=1")
         self.assertEqual({token["ret"] for token in run.batches[0].tokens}, {220, 200})
+
+    def test_score_that_hides_the_turns_is_named(self):
+        program = (ROOT / "algorithms/reinforce_pp.rlhf").read_text()
+        Path("clamped.rlhf").write_text(program.replace("at_turns(r,", "at_turns(clamp(r, 0, 1),"))
+        words = ["task=game.rlhf", *ONE_WORD_TURNS]
+        self.assertIn("last token", *self.findings("M123", "clamped.rlhf", *words))
+        self.assertEqual(self.findings("M123", "reinforce_pp", *words, "score=task,reward.py:letters"), [])
 
 
 class Measure(Colours):

@@ -29,7 +29,7 @@ use crate::value::{Value, align, flat_indices, numel};
 pub use episode::{Episode, EpisodeEnd, TurnOrigin};
 pub use pool::{PoolRow, PoolRows, PooledResponse, Pools};
 pub use response_index::{ResponseIndex, per_token};
-pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
+pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses, WorstScores};
 pub use rollout::{LazyText, Response, ResponseInfo, Rollout, prompt_json};
 pub use weight_sync::WeightSyncCost;
 pub use wire::Contents;
@@ -86,6 +86,7 @@ pub struct Frame {
     pub early_rewards: EarlyRewards,
     /// Metrics and extra data of rewards, by node.
     pub reward_info: HashMap<NodeId, RewardInfo>,
+    pub earlier_worst: WorstScores,
     /// The program's metrics.
     pub metrics: IndexMap<String, Option<f64>>,
     /// Built-in metrics of training and rewards; shown after the program's.

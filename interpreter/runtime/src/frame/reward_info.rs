@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use rlhf_graph::{NodeId, RolloutId};
+use rlhf_graph::{Graph, Node, NodeId, RolloutId, Scope};
 use rlhf_workers::reward::{Answers, RewardLogs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -25,6 +25,37 @@ pub struct RewardInfo {
     /// In an evaluation, the rows of the data on which a call failed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     failed_rows: BTreeSet<usize>,
+    /// The value of `otherwise: worst`.
+    worst: f64,
+}
+
+/// The worst score so far of each reward node, if it is worse than 0. A batch in which every call fails gets it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct WorstScores(BTreeMap<String, f64>);
+
+impl WorstScores {
+    pub fn of(&self, node: &Node) -> f64 {
+        // An evaluation may use the same name, on ranks that never see the step's scores.
+        self.0.get(&node.name).copied().filter(|_| node.scope == Scope::Step).unwrap_or(0.0)
+    }
+
+    /// Adds the scores of an iteration.
+    pub fn record(&mut self, graph: &Graph, frame: &Frame) {
+        let infos = frame.reward_info.iter().filter(|(_, info)| info.worst != 0.0);
+        self.merge(WorstScores(infos.map(|(id, info)| (graph.dag.node(*id).name.clone(), info.worst)).collect()));
+    }
+
+    pub fn merge(&mut self, other: WorstScores) {
+        for (name, score) in other.0 {
+            let worst = self.0.entry(name).or_default();
+            *worst = worse(*worst, score);
+        }
+    }
+}
+
+/// The worst scores of one reward have one sign, which is positive under a negative weight.
+fn worse(a: f64, b: f64) -> f64 {
+    if b.abs() > a.abs() { b } else { a }
 }
 
 /// The responses that the calls of a reward score, one a call.
@@ -39,7 +70,7 @@ pub type EarlyRewards = HashMap<NodeId, rlhf_base::Result<Answers>>;
 
 impl RewardInfo {
     /// Takes what the calls of a reward have logged.
-    pub fn of(name: String, logged: RewardLogs, scored: Option<ScoredResponses>) -> RewardInfo {
+    pub fn of(name: String, logged: RewardLogs, scored: Option<ScoredResponses>, worst: f64) -> RewardInfo {
         let mut responses = BTreeMap::new();
         let calls = scored.iter().flat_map(|scored| &scored.responses);
         for (response, extra) in calls.zip(logged.extra) {
@@ -53,6 +84,7 @@ impl RewardInfo {
             responses,
             metrics: logged.metrics,
             failed_rows: BTreeSet::new(),
+            worst,
         }
     }
 
@@ -76,6 +108,7 @@ impl Frame {
     pub fn merge_reward_info(&mut self, mut rounds: Vec<Frame>) {
         for (id, mut info) in std::mem::take(&mut rounds[0].reward_info).into_iter().collect::<BTreeMap<_, _>>() {
             let later = rounds.iter().filter_map(|round| round.reward_info.get(&id));
+            info.worst = later.clone().map(|round| round.worst).fold(info.worst, worse);
             let mut by_metric = BTreeMap::<String, Vec<f64>>::new();
             for (name, value) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
                 by_metric.entry(name.clone()).or_default().push(*value);

@@ -52,6 +52,7 @@ impl<'a> Schedule<'a> {
             queues: Default::default(),
             pools: Default::default(),
             states: first_states(setup.graph, &setup.tables),
+            worst_scores: Default::default(),
         };
         let token_counts = Rc::new(TokenCounts::new(setup.tokenizers.clone()));
         let schedule = Schedule {
@@ -90,6 +91,7 @@ impl<'a> Schedule<'a> {
     pub fn advance(&mut self, position: Position, frame: &mut Frame) {
         self.position = position;
         self.position.states.extend(frame.next.drain());
+        self.position.worst_scores.record(self.setup.graph, frame);
         for (data, rows) in frame.appended.drain(..) {
             if let Some(pool) = self.setup.graph.pool(data) {
                 self.position.pools.entry(data).or_default().extend(rows, pool);
@@ -126,7 +128,8 @@ impl<'a> Schedule<'a> {
         let pool_rows = pools.filter_map(|(data, axis, _)| {
             Some((axis, rows.get(&axis)?.iter().map(|row| self.position.pools[&data].0[row].clone()).collect()))
         });
-        Ok(Frame { pool_rows: pool_rows.collect(), iteration, rows, env, ..Frame::default() })
+        let earlier_worst = self.position.worst_scores.clone();
+        Ok(Frame { pool_rows: pool_rows.collect(), iteration, rows, env, earlier_worst, ..Frame::default() })
     }
 
     /// A frame over rows of one dataset, its columns loaded.

@@ -105,7 +105,7 @@ impl<'a> Rank<'a> {
         let sizes = sizing::agree(job, device, comm.all())?;
 
         setup.scoring_tokens.get_or_init(|| sizes.scoring_tokens);
-        let skipped = resumed.updates.skipped.clone();
+        let skipped = resumed.of_ranks.skipped.clone();
         let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
         let mut saver = Saver::new(setup, writers, logs, resumed, sizes.pass_tokens)?;
         let mut generator = Generator::new(setup, environments, engines, sizes.kv_caches);

@@ -140,8 +140,8 @@ impl<'a> Rewards<'a> {
         let rows = data_rows(graph, axes, frame)?;
 
         let workers = self.rewards[reward.0 as usize].workers()?;
-        let mut scored =
-            workers.settle(answers, called.len(), &|call| reward_calls::call_name(called[call], count, &rows))?;
+        let place = |call: usize| reward_calls::call_name(called[call], count, &rows);
+        let mut scored = workers.settle(answers, called.len(), &place, frame.earlier_worst.of(node))?;
         if called.len() < count {
             scatter(&mut scored.values, called, count);
             scatter(&mut scored.texts, called, count);
@@ -167,7 +167,7 @@ impl<'a> Rewards<'a> {
             events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
         }
         let target = scored_responses(graph, args, axes, shapes);
-        let mut info = RewardInfo::of(name(graph, id), logs, target);
+        let mut info = RewardInfo::of(name(graph, id), logs, target, scored.worst);
         if node.scope != Scope::Step {
             let row_of = |call: &usize| rows.get(called[*call] * rows.len() / count).copied();
             info = info.with_failed_rows(scored.failed_calls.iter().filter_map(row_of).collect());

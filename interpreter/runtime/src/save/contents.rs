@@ -16,7 +16,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::export;
 use super::export::Export;
-use super::resume_state::{ResumeState, UpdateCounts};
+use super::resume_state::{RankState, ResumeState};
 use crate::fault::{Fault, Result};
 use crate::model::io::state_shard::{WrittenShard, index_shards, write_shard};
 use crate::model::{ADAPTERS, AdapterBase, AdapterMap, LazyTensor, Rectangle};
@@ -80,7 +80,7 @@ pub struct FileRanks {
 pub struct Receipt {
     pub failure: Option<Fault>,
     has_parts: bool,
-    updates: UpdateCounts,
+    of_ranks: RankState,
     shards: Vec<WrittenShard>,
 }
 
@@ -208,15 +208,15 @@ impl Directory {
 
     /// This rank's receipt, after it has `written` its files.
     pub fn receipt(&self, written: Result<WrittenFiles>) -> Receipt {
-        let updates = match &self.content {
-            DirectoryKind::State(state) => state.state_json.updates.clone(),
-            DirectoryKind::Model(_) | DirectoryKind::Adapter(..) => UpdateCounts::default(),
+        let of_ranks = match &self.content {
+            DirectoryKind::State(state) => state.state_json.of_ranks.clone(),
+            DirectoryKind::Model(_) | DirectoryKind::Adapter(..) => RankState::default(),
         };
         Receipt {
             failure: written.as_ref().err().cloned(),
             shards: written.unwrap_or_default().shards,
             has_parts: !self.parts.is_empty(),
-            updates,
+            of_ranks,
         }
     }
 
@@ -236,7 +236,7 @@ impl Directory {
                     if receipt.has_parts {
                         state_json.shards.push(rank);
                     }
-                    state_json.updates.merge(receipt.updates);
+                    state_json.of_ranks.merge(receipt.of_ranks);
                     shards.extend(receipt.shards);
                 }
 

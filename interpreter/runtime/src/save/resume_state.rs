@@ -21,7 +21,7 @@ use tch::Tensor;
 use super::Saver;
 use super::snapshot::TrainingState;
 use crate::fault::{Fault, Result};
-use crate::frame::{PoolRows, QueuedBatch};
+use crate::frame::{PoolRows, QueuedBatch, WorstScores};
 use crate::model::io::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
 use crate::model::{Buffer, Model, ModelPart};
 use crate::ranks::{LocalCopy, WeightCopies};
@@ -40,7 +40,7 @@ pub struct ResumeState {
     /// Whether its evaluations have run.
     pub evaluated: bool,
     #[serde(flatten)]
-    pub updates: UpdateCounts,
+    pub of_ranks: RankState,
     /// Checksums of the datasets, in the order of the program.
     pub data: Vec<u32>,
     /// Checksums of the Python files of rewards and environments, by the names of these. Since format 5 the manifest has them.
@@ -70,14 +70,16 @@ pub struct ResumeState {
     pub exported_models: Vec<String>,
 }
 
-/// Counts of the trained models, by name.
+/// The part of the state that only some ranks know, by the name of a model or a call.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct UpdateCounts {
+pub struct RankState {
     /// Optimizer steps.
     updates: BTreeMap<String, i32>,
     /// The iteration of each update that was skipped because it was not finite. Since format 3.
     #[serde(default)]
     pub skipped: BTreeMap<String, Vec<usize>>,
+    #[serde(default)]
+    worst_scores: WorstScores,
 }
 
 /// The state of a run between two iterations, apart from its models.
@@ -88,6 +90,8 @@ pub struct Position {
     pub pools: BTreeMap<DataId, PoolRows>,
     /// The values of the program's `state`s.
     pub states: HashMap<StateId, Value>,
+    /// Complete on the ranks that call the rewards.
+    pub worst_scores: WorstScores,
 }
 
 /// Rows that the step has read in all epochs, whether it took or skipped them, by the name of their dataset.
@@ -116,11 +120,12 @@ pub struct Restored {
     pub responses: Vec<(NodeId, StoredResponses)>,
 }
 
-impl UpdateCounts {
+impl RankState {
     /// Adds the counts of another rank.
-    pub fn merge(&mut self, other: UpdateCounts) {
+    pub fn merge(&mut self, other: RankState) {
         self.updates.extend(other.updates);
         self.skipped.extend(other.skipped);
+        self.worst_scores.merge(other.worst_scores);
     }
 }
 
@@ -174,14 +179,14 @@ impl Saver<'_> {
     ) -> Result<ResumeState> {
         let graph = self.setup.graph;
         let TrainingState { copies, position, .. } = training;
-        let mut updates = UpdateCounts::default();
+        let mut of_ranks = RankState { worst_scores: position.worst_scores.clone(), ..RankState::default() };
         for (model, copy) in self.setup.changed_models() {
             let name = &graph.model(model).name;
             if let Some(optimizer) = copies.get(copy).ok().and_then(|c| c.optimizer.as_ref()) {
-                updates.updates.insert(name.clone(), optimizer.steps());
+                of_ranks.updates.insert(name.clone(), optimizer.steps());
                 let skipped = training.skipped.get(name).into_iter().flatten();
                 let skipped = skipped.copied().filter(|at| *at <= iteration).collect();
-                updates.skipped.insert(name.clone(), skipped);
+                of_ranks.skipped.insert(name.clone(), skipped);
             }
         }
 
@@ -195,7 +200,7 @@ impl Saver<'_> {
             format_version: FORMAT_VERSION,
             iteration,
             evaluated: self.is_evaluated(iteration),
-            updates,
+            of_ranks,
             cursors: position.cursors.clone(),
             queues: position.queues.clone(),
             data: self.setup.tables.iter().map(Table::checksum).collect(),
@@ -264,6 +269,7 @@ impl Saver<'_> {
                 queues: self.resumed.queues.clone(),
                 pools,
                 states,
+                worst_scores: self.resumed.of_ranks.worst_scores.clone(),
             },
             responses,
         }))
@@ -305,7 +311,7 @@ impl Saver<'_> {
             fill(model, buffer, Buffer::Weights, model.trained())?;
             model.after_step();
         } else if let Some(optimizer) = optimizer {
-            let steps = self.resumed.updates.updates.get(name);
+            let steps = self.resumed.of_ranks.updates.get(name);
             let steps = steps.ok_or_else(|| self.missing_state(name))?;
             optimizer.resume(model, *steps, |model, buffer, tensor| match buffer {
                 Buffer::FirstMoment => fill(model, MOMENTS[0], buffer, tensor),

@@ -42,7 +42,7 @@ fn reward_arguments_are_broadcast_to_the_result_axes() {
         let calls = arguments(&reward, &args, &[rows, group], &shapes, &indices).unwrap();
         workers.call((&indices, &calls), &RunContext::default(), None).unwrap()
     });
-    let scored = workers.settle(answers.into(), 4, &|call| call.to_string()).unwrap();
+    let scored = workers.settle(answers.into(), 4, &|call| call.to_string(), 0.0).unwrap();
     let value = result(&reward, &scored.values, &[], &[rows, group], &shapes).unwrap();
 
     assert_eq!(value.numbers().unwrap(), [1.0, 0.0, 1.0, 0.0]);

@@ -124,6 +124,8 @@ pub struct Scored {
     pub warning: Option<Diagnostic>,
     /// The positions of the calls that failed, ascending.
     pub failed_calls: Vec<usize>,
+    /// The value of `otherwise: worst` in this batch; 0 for any other `otherwise`.
+    pub worst: f64,
 }
 
 impl RewardWorkers {
@@ -242,7 +244,7 @@ impl RewardWorkers {
     /// since `otherwise` alone gives no learning signal; and after an outage of `timeout` seconds.
     pub fn score(&self, calls: &[Vec<Json>], context: &RunContext, place: &dyn Fn(usize) -> String) -> Result<Scored> {
         let answers = self.answers(calls, context, vec![])?;
-        self.settle(vec![answers], calls.len(), place)
+        self.settle(vec![answers], calls.len(), place, 0.0)
     }
 
     /// Makes this caller's calls of a batch. `indices` are their ascending positions in the batch; they are all
@@ -271,7 +273,14 @@ impl RewardWorkers {
     }
 
     /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`RewardWorkers::score`] does.
-    pub fn settle(&self, answers: Vec<Answers>, count: usize, place: &dyn Fn(usize) -> String) -> Result<Scored> {
+    /// `earlier_worst` is the most extreme [`Scored::worst`] so far.
+    pub fn settle(
+        &self,
+        answers: Vec<Answers>,
+        count: usize,
+        place: &dyn Fn(usize) -> String,
+        earlier_worst: f64,
+    ) -> Result<Scored> {
         let retried = Vec::from_iter(answers.iter().flat_map(|part| part.retried.clone()));
         let mut answers = Vec::from_iter(answers.into_iter().flat_map(|part| part.results));
         answers.sort_by_key(|answer| answer.at);
@@ -285,7 +294,7 @@ impl RewardWorkers {
             CallResult::Value(score) => Some(*score),
             _ => None,
         });
-        let substitute = Substitute::among(&self.reward, scores);
+        let substitute = Substitute::among(&self.reward, &Vec::from_iter(scores), earlier_worst);
         let mut values = vec![substitute.value; count];
 
         let mut failures = vec![];
@@ -326,7 +335,10 @@ impl RewardWorkers {
         for (cause, calls) in retried {
             *logs.metrics.entry(cause.metric()).or_default() += calls.len() as f64 / count as f64;
         }
-        Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning, failed_calls })
+
+        let failed = failures.len() as f64 / count.max(1) as f64;
+        let worst = if self.reward.options.fails_as_worst { substitute.value } else { 0.0 };
+        Ok(Scored { values, texts, logs, failed, warning, failed_calls, worst })
     }
 
     /// Makes the calls, to detect a function whose results have the wrong type. If every call returns such a value,

@@ -10,16 +10,17 @@ pub(super) struct Substitute {
 }
 
 impl Substitute {
-    /// The substitute beside the `scores` of the calls that succeeded.
-    pub fn among(reward: &Reward, scores: impl Iterator<Item = f64>) -> Substitute {
+    /// The substitute beside the `scores` of the calls that succeeded. Without any, `worst` is that of earlier batches.
+    pub fn among(reward: &Reward, scores: &[f64], earlier_worst: f64) -> Substitute {
         let declared = reward.otherwise.as_ref().and_then(Const::number).unwrap_or(0.0);
         // Under a negative weight, the highest score is the worst.
         let weighted = |score: &f64| reward.options.weight.unwrap_or(1.0) * score;
-        let worse = scores.filter(|score| weighted(score) < weighted(&declared));
+        let worse = scores.iter().copied().filter(|score| weighted(score) < weighted(&declared));
 
         if reward.options.fails_as_worst {
             let worst = worse.min_by(|a, b| weighted(a).total_cmp(&weighted(b)));
-            Substitute { value: worst.unwrap_or(declared), outranked: 0 }
+            let value = if scores.is_empty() { earlier_worst } else { worst.unwrap_or(declared) };
+            Substitute { value, outranked: 0 }
         } else {
             Substitute { value: declared, outranked: worse.count() }
         }
@@ -29,7 +30,7 @@ impl Substitute {
     pub fn describe(&self, reward: &Reward, declared: &Const) -> String {
         match self.outranked {
             0 if declared.number().is_some_and(|declared| declared != self.value) => {
-                format!("the worst score of the batch, {}, used", rlhf_graph::display::number::number(self.value))
+                format!("the worst score, {}, used", rlhf_graph::display::number::number(self.value))
             }
             0 => format!("`otherwise: {declared}` used"),
             outranked if !reward.options.is_score => format!(
