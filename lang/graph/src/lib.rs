@@ -12,6 +12,7 @@ mod data_part;
 pub mod diag;
 pub mod display;
 mod engine;
+mod eval;
 mod expr;
 mod format;
 mod functions;
@@ -36,6 +37,7 @@ use serde::{Deserialize, Serialize};
 pub use dag::{Dag, NodeId};
 pub use data_part::DataPart;
 pub use engine::{Engine, EngineKind, Transfer, url_mistake};
+pub use eval::Eval;
 pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::{DataFormat, listed_paths};
 pub use functions::{Builtin, Reduce, TextOp, Unary};
@@ -327,7 +329,13 @@ pub struct DataOptions {
     /// Present if the source is split into training rows and held-out rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part: Option<DataPart>,
+    /// Whether the run began before format 7. It keeps its split, its evaluated rows and the length of its epochs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub predates_identities: bool,
 }
+
+/// The column that names the benchmark or the task of a row, as in verl.
+pub const DATA_SOURCE: &str = "data_source";
 
 /// The meaning of a prompt that is text, in a `chat` column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -410,17 +418,6 @@ pub enum RowOrder {
     Shuffled,
     /// The dataset's own order, in every epoch.
     Data,
-}
-
-/// An evaluation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Eval {
-    /// Iterations between evaluations; one also runs before the first iteration and after the last.
-    pub every: usize,
-    /// Logged metrics.
-    pub metrics: Vec<Metric>,
-    /// The item.
-    pub span: Span,
 }
 
 /// An edge.

@@ -28,7 +28,7 @@ pub(crate) fn check(compiled: &Compiled, request: &Request, given: &[&str]) -> V
         let mut overrides = request.overrides.to_vec();
         overrides.iter_mut().rfind(|(other, _)| other == name)?.1 = another_value(param)?;
         let changed = GraphDigest::of(&lower(&Request { overrides: &overrides, ..*request }))?;
-        if setting.is_some() && digest.differs_only_in_evaluated_prompts(&changed) {
+        if setting.is_some() && !name.starts_with("eval_") && digest.differs_only_in_evaluated_prompts(&changed) {
             let message = format!("`{name}=` reaches the evaluation, but no prompt of the training");
             let help = "sample from the task's `prompt`, which carries the settings, also as `prompt + hint`";
             return Some(Diagnostic::warning(Code::TemplateMismatch, given.span, message).help(help));

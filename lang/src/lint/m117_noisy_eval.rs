@@ -9,11 +9,14 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     for id in graph.dag.order() {
         let node = graph.dag.node(id);
-        let (Scope::Eval(_), NodeKind::Generate { rollout, sampling, .. }) = (node.scope, &node.kind) else {
+        let (Scope::Eval(eval), NodeKind::Generate { rollout, sampling, .. }) = (node.scope, &node.kind) else {
             continue;
         };
         let roll = graph.rollout(*rollout);
-        if sampling.temperature == 0.0 || roll.group.is_some() {
+        // With `eval_temperature=`, the file may repeat its prompts.
+        let is_asked = graph.evals[eval as usize].copies() > 1
+            || graph.params.iter().any(|param| param.name == "eval_temperature" && param.overridden);
+        if sampling.temperature == 0.0 || roll.group.is_some() || is_asked {
             continue;
         }
 

@@ -32,7 +32,8 @@ impl Sema<'_> {
 
     pub(crate) fn evaluation(&mut self, eval: &ast::Eval, span: Span) {
         let index = self.graph.evals.len() as u32;
-        let every = self.integer(&eval.every, &mut Env::of_program(), "every", (1, MAX_ROWS));
+        let min_interval = if matches!(eval.every.kind, ExprKind::Number { .. }) { 1 } else { 0 };
+        let every = self.integer(&eval.every, &mut Env::of_program(), "every", (min_interval, MAX_ROWS));
         let Some(data) = self.dataset(&eval.over).and_then(|data| {
             self.check_not_pool(data, eval.over.span, "be evaluated on", "evaluate on a file of held-out rows")
         }) else {
@@ -64,7 +65,10 @@ impl Sema<'_> {
         self.statements(&eval.body, &mut env, &mut metrics, None);
         self.log_measure(eval);
         metrics.extend(self.take_score_metrics());
-        self.graph.evals.push(Eval { every: every.unwrap_or(1), metrics, span });
+
+        let draws_rows = self.is_given_held_rows(size);
+        let samples = self.repeat_evaluated_rows();
+        self.graph.evals.push(Eval { every: every.unwrap_or(1), metrics, span, draws_rows, samples });
         self.close_body(env);
     }
 

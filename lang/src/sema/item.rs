@@ -73,6 +73,7 @@ impl Sema<'_> {
             if let ItemKind::Eval(eval) = &item.kind
                 && !self.is_left_out(&eval.over.text)
                 && !self.lacks_held_rows(&eval.over)
+                && !self.is_for_other_rows(eval)
             {
                 self.evaluation(eval, item.span);
             }

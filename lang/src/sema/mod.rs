@@ -19,6 +19,7 @@ mod emit;
 mod expr;
 pub(crate) mod finish;
 mod fold;
+mod held_rows;
 mod held_share;
 mod inspection;
 mod item;

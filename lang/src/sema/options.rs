@@ -7,7 +7,7 @@
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::DataFormat;
+use crate::graph::{DATA_SOURCE, DataFormat};
 use crate::overrides::Override;
 
 use super::task::measure::MEASURE;
@@ -39,6 +39,7 @@ impl Sema<'_> {
     pub(super) fn data_with_options(&mut self, declared: &ast::Data) -> ast::Data {
         let mut data = declared.clone();
         data.name.text = self.override_name(&declared.name.text).into();
+        data.columns = self.columns_of_training(declared).unwrap_or(data.columns);
 
         // A file that the command line gives for an evaluation inherits the column mappings of the training data. Its own
         // mappings are applied afterwards, so they win.
@@ -87,7 +88,7 @@ impl Sema<'_> {
             let has_trl_option =
                 matches!(&data.source.kind, ExprKind::Call { args, .. } if labelled(args, "trl").is_some());
             let is_prompt_part = has_trl_option && PROMPT_PARTS.contains(&column);
-            if !is_prompt_part && (is_typo || !has_reward) {
+            if !is_prompt_part && column != DATA_SOURCE && (is_typo || !has_reward) {
                 let is_inherited_mapping = item != data.name.text;
                 if is_inherited_mapping {
                     return None;

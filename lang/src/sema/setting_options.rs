@@ -122,7 +122,7 @@ impl Sema<'_> {
     }
 
     /// The places at which a module reads a param that it declares.
-    fn reads_of_own_param(&self, module: usize, name: &str) -> Vec<Span> {
+    pub(super) fn reads_of_own_param(&self, module: usize, name: &str) -> Vec<Span> {
         let Some((param, _)) = self.declaration(module, name) else { return vec![] };
         let file = &self.modules[module].file;
         let names = Names::of(file, &self.sources.get(file.id).text);

@@ -44,7 +44,11 @@ const EFFECTS: &[(&str, Effect)] = &[
     ("held=0.1", |graph| !graph.evals.is_empty() && graph.data.iter().all(|data| data.options.part.is_some())),
     ("held=none", |graph| graph.evals.is_empty()),
     ("eval_every=7", |graph| all_of_some(graph.evals.iter().map(|eval| eval.every == 7))),
-    ("held_rows=13", |graph| has_axis(graph, 13)),
+    ("held_rows=13", |graph| graph.evals.iter().any(|eval| eval.draws_rows && has_axis(graph, 13 * eval.copies()))),
+    ("eval_samples=6", |graph| all_of_some(graph.evals.iter().map(|eval| eval.copies() == 6))),
+    ("eval_temperature=0.3", |graph| {
+        samplings(graph).any(|(scope, sampling)| scope != Scope::Step && sampling.temperature == 0.3)
+    }),
 ];
 
 fn trained(graph: &Graph) -> impl Iterator<Item = &Model> {

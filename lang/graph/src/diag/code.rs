@@ -67,6 +67,9 @@ codes! {
     D330 AdapterAsStart,
     D331 RewardArgument,
     D332 RewardCheated,
+    D333 EmptyPrompt,
+    D334 EmptyThought,
+    D335 UnbalancedLabels,
     D339 UnreadPart,
 
     // Errors in the language.

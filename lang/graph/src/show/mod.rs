@@ -231,7 +231,7 @@ fn wires(graph: &Graph) -> Vec<Wire> {
 /// The step and every evaluation, with their titles.
 fn scopes(graph: &Graph) -> Vec<(Scope, String)> {
     let evals = graph.evals.iter().enumerate().map(|(i, eval)| {
-        let title = format!("eval every {}", count(eval.every, "iteration"));
+        let title = format!("eval {}", eval.frequency());
         (Scope::Eval(i as u32), title)
     });
     std::iter::once((Scope::Step, "step".to_string())).chain(evals).collect()

@@ -28,7 +28,7 @@ pub fn text(graph: &Graph) -> String {
     write_scope(&mut out, graph, &step_title, Scope::Step, &graph.metrics);
 
     for (i, eval) in graph.evals.iter().enumerate() {
-        let title = format!("eval, every {}", count(eval.every, "iteration"));
+        let title = format!("eval, {}", eval.frequency());
         write_scope(&mut out, graph, &title, Scope::Eval(i as u32), &eval.metrics);
     }
     out

@@ -20,7 +20,7 @@ use crate::source::{FileId, Span};
 use super::{Def, Env, LocalKind, PROGRAM, Prompt, Sema, Val};
 
 /// The name of a task's held-out rows.
-const HELD: &str = "held";
+pub(crate) const HELD: &str = "held";
 
 /// The task of the program that is being lowered.
 pub(crate) struct Task {
