@@ -12,6 +12,9 @@ const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
 /// The role that marks a conversation of one message as plain text, which bypasses the chat template.
 pub const PLAIN_TEXT: &str = "plain text";
 
+/// The fields by which 0 or false keeps an answer out of the loss: in OpenAI's API, ms-swift, LLaMA-Factory, slime and Axolotl.
+pub const LOSS_FIELDS: [&str; 5] = ["weight", "loss", "loss_weight", "step_loss_mask", "train"];
+
 /// A chat message with all keys from the dataset, in their order. `role` is a string: `system`, `user`, `assistant`, or any other
 /// that the template knows. A null value counts as a missing key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,7 +61,8 @@ impl Message {
     /// Whether the message has any text, reasoning, tool call or refusal.
     pub fn has_content(&self) -> bool {
         self.keys().any(|(key, value)| match (key.as_str(), value) {
-            ("role" | "name" | "weight", _) => false,
+            ("role" | "name", _) => false,
+            (key, _) if LOSS_FIELDS.contains(&key) => false,
             ("content", _) => !self.text().trim().is_empty(),
             (_, Json::String(text)) => !text.trim().is_empty(),
             (_, Json::Array(items)) => !items.is_empty(),
@@ -102,9 +106,22 @@ impl Message {
 
     /// Whether this is an assistant message that counts in the loss: `"weight": 0` marks one as context only.
     pub fn is_trained(&self) -> bool {
-        let is_zero = |weight: &Json| *weight == false || weight.as_f64() == Some(0.0);
-        self.role() == "assistant" && !self.get("weight").is_some_and(is_zero)
+        self.role() == "assistant"
+            && !LOSS_FIELDS.iter().any(|field| self.get(field).and_then(loss_weight) == Some(0.0))
     }
+
+    /// A field that asks for a weight in the loss other than 0 or 1.
+    pub fn fractional_weight(&self) -> Option<&'static str> {
+        let is_fractional = |weight: &Json| !weight.is_null() && !matches!(loss_weight(weight), Some(0.0 | 1.0));
+        LOSS_FIELDS.into_iter().find(|field| self.is_trained() && self.get(field).is_some_and(is_fractional))
+    }
+}
+
+/// The number that one of the [`LOSS_FIELDS`] stands for.
+pub(crate) fn loss_weight(value: &Json) -> Option<f64> {
+    let parsed = value.as_str().and_then(|text| serde_json::from_str(&text.to_lowercase()).ok());
+    let value = parsed.as_ref().unwrap_or(value);
+    value.as_f64().or(value.as_bool().map(f64::from))
 }
 
 /// The text of one content part.

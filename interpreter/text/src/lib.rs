@@ -18,11 +18,11 @@ pub mod tool_calls;
 use regex::Regex;
 use rlhf_graph::diag::{Code, Diagnostic, Level};
 
-pub use conversation::{Conversation, ExactConversation, Message, PLAIN_TEXT};
+pub use conversation::{Conversation, ExactConversation, LOSS_FIELDS, Message, PLAIN_TEXT};
 pub use jinja::local_time;
 pub use message_fields::MessageFields;
 pub use rlhf_graph::numbers;
-pub use split::thoughts::{answer_of, verdict_of};
+pub use split::thoughts::{answer_of, empty_thought, verdict_of};
 pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{
     EncodedExample, EndToken, Ending, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,

@@ -73,10 +73,10 @@ impl MessageFields {
 
 /// Whether something is lost unless the template reads a field.
 fn needs_template(role: &str, field: &str, value: &Json) -> bool {
-    if field == "weight" {
+    if crate::LOSS_FIELDS.contains(&field) {
         // The loss mask, not the template, implements a weight of 0, and a weight of 1 on an answer. It cannot express
         // others.
-        let weight = value.as_f64().or(value.as_bool().map(f64::from));
+        let weight = crate::conversation::loss_weight(value);
         return weight != Some(0.0) && !(weight == Some(1.0) && role == "assistant");
     }
     *value != "" && !value.as_array().is_some_and(Vec::is_empty) && !HARMLESS.contains(&(role, field))

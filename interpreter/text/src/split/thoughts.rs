@@ -36,6 +36,15 @@ pub(crate) enum TurnEnd {
     Truncated,
 }
 
+/// The empty thought with which a response begins. The prompt may have opened it.
+pub fn empty_thought(text: &str) -> Option<&str> {
+    let text = text.trim_start();
+    let rest = TAGS
+        .iter()
+        .find_map(|[open, close]| text.strip_prefix(open).unwrap_or(text).trim_start().strip_prefix(close))?;
+    Some(&text[..text.len() - rest.len()])
+}
+
 /// The answer of a response whose tokens are not known. It is empty if a thought is not closed.
 pub fn answer_of(text: &str) -> &str {
     // This is how the channels of gpt-oss read without their special tokens.
