@@ -11,6 +11,7 @@ use rlhf_text::{MessageFields, Tokenizer};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
+use crate::headers::is_parameter;
 use crate::reading::{ColumnUse, FileSchema};
 use crate::{Row, conversation, count, for_rewards, path};
 
@@ -19,8 +20,8 @@ const MAX_NAMES: usize = 1024;
 /// Names that a line lists at most.
 const MAX_LISTED: usize = 24;
 
-/// Columns that are not reported as ignored: the row numbers that pandas adds to a Parquet file.
-const HARMLESS: [&str; 1] = ["__index_level_0__"];
+/// Columns that are not reported as ignored: the row numbers that pandas adds to a Parquet file, and a row's source.
+const HARMLESS: [&str; 2] = ["__index_level_0__", rlhf_graph::DATA_SOURCE];
 
 /// Running counts of the forms and columns of the rows read so far.
 #[derive(Debug, Default)]
@@ -56,6 +57,9 @@ pub struct DataUse {
     pub for_rewards: Vec<String>,
     /// Other parts of cells that were left out, in words.
     pub ignored_parts: Vec<String>,
+    /// The subset of `for_rewards` that a reward is known to take.
+    #[serde(skip)]
+    taken: Vec<String>,
 }
 
 impl Account {
@@ -98,6 +102,7 @@ impl Account {
             ignored,
             for_rewards,
             ignored_parts: self.ignored_parts.iter().cloned().collect(),
+            taken: vec![],
         }
     }
 
@@ -179,9 +184,14 @@ impl Account {
 }
 
 impl DataUse {
+    /// Leaves the columns that rewards have as `parameters` out of the status line.
+    pub fn note_taken(&mut self, parameters: &[String]) {
+        self.taken = self.for_rewards.iter().filter(|name| is_parameter(name, parameters)).cloned().collect();
+    }
+
     /// Whether these held-out rows ignore anything that the `training` rows do not, and so need a status line of their own.
     pub fn adds_to(&self, training: &DataUse) -> bool {
-        self.ignored.iter().any(|name| !training.ignored.contains(name))
+        self.ignored.iter().any(|name| !training.ignored.contains(name) && !self.taken.contains(name))
             || self.ignored_parts.iter().any(|part| !training.ignored_parts.contains(part))
     }
 
@@ -191,6 +201,7 @@ impl DataUse {
         let ignored_name =
             |name: &String| quoted(name) + if self.columns.contains(name) { " in some rows" } else { "" };
         let unused = self.ignored.iter().filter(|name| !self.for_rewards.contains(name));
+        let offered = self.for_rewards.iter().filter(|name| !self.taken.contains(name));
 
         let mut text = String::new();
         if !self.form.is_empty() {
@@ -198,7 +209,7 @@ impl DataUse {
         }
         for (title, names) in [
             ("ignored", Vec::from_iter(unused.map(ignored_name).chain(self.ignored_parts.iter().cloned()))),
-            ("ignored unless a reward takes them", self.for_rewards.iter().map(ignored_name).collect()),
+            ("ignored unless a reward takes them", offered.map(ignored_name).collect()),
         ] {
             if !names.is_empty() {
                 text += &format!("; {title}: {}", listed(names));

@@ -156,7 +156,9 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
         fields.insert("tool_calls".into(), calls);
     }
 
-    let is_content = |(key, value): (&String, &Json)| key != "role" && key != "weight" && !value.is_null();
+    let is_content = |(key, value): (&String, &Json)| {
+        key != "role" && !rlhf_text::LOSS_FIELDS.contains(&key.as_str()) && !value.is_null()
+    };
     if fields.iter().any(is_content) {
         Ok(Message::of(fields))
     } else if keys.contains_key(content_key) {

@@ -58,3 +58,9 @@ pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
 pub fn parameter_name(header: &str) -> Option<String> {
     Some(header.trim_ascii().to_lowercase()).filter(|name| name != header)
 }
+
+/// Whether a function with these parameters takes a column.
+pub fn is_parameter(column: &str, parameters: &[String]) -> bool {
+    let respelled = parameter_name(column);
+    parameters.iter().any(|parameter| parameter == column || Some(parameter) == respelled.as_ref())
+}

@@ -3,10 +3,13 @@
 //! It depends on neither a seed nor the order of rows and files. Stored runs resume on it, so the hash must never change.
 //!
 //! A prompt is held out if its hash is below a threshold, so rows with the same prompt are always on the same side.
+//! Conversations that share only their opening, such as a greeting, are told apart if they would distort the share.
+//! Such openings are sought among the rows of the first [`MAX_RANKED_PROMPTS`] prompts, so there the order can matter.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_graph::{Column, Data, DataPart, Elem};
+use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
@@ -24,27 +27,45 @@ const PROMPTS: [&str; 6] = ["prompt", "question", "problem", "instruction", "inp
 const RESPONSES: [&str; 8] = ["answer", "solution", "completion", "response", "output", "chosen", "rejected", "label"];
 
 /// One side of a train/test split.
-#[derive(Clone, Copy)]
 pub(crate) struct Side {
     part: DataPart,
+    pub split: Split,
+}
+
+/// The border between the two sides. A resumed run keeps it, so that an edit moves no trained row into the evaluation.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Split {
     /// Prompts with a lower hash are held out.
     threshold: u64,
+    /// The hashes of the openings whose conversations are split by all their questions.
+    shared_openings: BTreeSet<u64>,
 }
 
 impl Side {
     /// The side that a dataset reads of its files; `None` if it reads all rows.
-    pub(crate) fn of(files: &[DataFile]) -> Result<Option<Side>, Box<(Data, ReadError)>> {
+    pub(crate) fn of(files: &[DataFile], known: Option<&Split>) -> Result<Option<Side>, Box<(Data, ReadError)>> {
         let Some((data, part)) = files.first().and_then(|file| Some((&file.data, file.data.options.part?))) else {
             return Ok(None);
         };
+        if let Some(split) = known {
+            return Ok(Some(Side { part, split: split.clone() }));
+        }
 
-        let mut prompts = DistinctPrompts { data, hashes: BTreeSet::new() };
+        let mut prompts = DistinctPrompts { data, hashes: BTreeSet::new(), conversations: BTreeMap::new() };
         for file in files {
             feed(&file.data, &file.path, Extent::All, None, &mut prompts)
                 .map_err(|error| Box::new((file.data.clone(), *error)))?;
             if prompts.full() {
-                return Ok(Some(Side { part, threshold: (part.share() * u64::MAX as f64) as u64 }));
+                break;
             }
+        }
+
+        let shared_openings = prompts.divide_shared_openings(part.share());
+        if prompts.full() {
+            return Ok(Some(Side {
+                part,
+                split: Split { threshold: (part.share() * u64::MAX as f64) as u64, shared_openings },
+            }));
         }
 
         let hashes = Vec::from_iter(prompts.hashes);
@@ -58,13 +79,19 @@ impl Side {
             }
             count => {
                 let held_out = (part.share() * count as f64).round() as usize;
-                Ok(Some(Side { part, threshold: hashes[held_out.clamp(1, count - 1)] }))
+                Ok(Some(Side {
+                    part,
+                    split: Split { threshold: hashes[held_out.clamp(1, count - 1)], shared_openings },
+                }))
             }
         }
     }
 
-    pub(crate) fn contains(self, data: &Data, row: &Row) -> bool {
-        let is_held_out = prompt_hash(data, row).is_some_and(|hash| hash < self.threshold);
+    pub(crate) fn contains(&self, data: &Data, row: &Row) -> bool {
+        let opening = prompt_hash(data, row);
+        let shared = opening.filter(|opening| self.split.shared_openings.contains(opening));
+        let hash = shared.and_then(|opening| conversation_hash(data, row, opening)).or(opening);
+        let is_held_out = hash.is_some_and(|hash| hash < self.split.threshold);
         is_held_out == self.part.is_held_out()
     }
 }
@@ -73,6 +100,23 @@ impl Side {
 struct DistinctPrompts<'a> {
     data: &'a Data,
     hashes: BTreeSet<u64>,
+    /// The hashes of the conversations with several questions, by their opening.
+    conversations: BTreeMap<u64, BTreeSet<u64>>,
+}
+
+impl DistinctPrompts<'_> {
+    /// Replaces each opening that would take half of the held-out `share` by its conversations. Returns those openings.
+    fn divide_shared_openings(&mut self, share: f64) -> BTreeSet<u64> {
+        let total = self.hashes.len() + self.conversations.values().map(|hashes| hashes.len() - 1).sum::<usize>();
+        let allowed = (share * total as f64 / 2.0).max(2.0);
+        self.conversations.retain(|_, hashes| hashes.len() as f64 > allowed);
+
+        for (opening, hashes) in &self.conversations {
+            self.hashes.remove(opening);
+            self.hashes.extend(hashes);
+        }
+        self.conversations.keys().copied().collect()
+    }
 }
 
 impl Sink for DistinctPrompts<'_> {
@@ -82,8 +126,40 @@ impl Sink for DistinctPrompts<'_> {
 
     fn take(&mut self, row: Row, _: Option<(u64, &str)>) {
         rlhf_base::progress::advance();
-        self.hashes.extend(prompt_hash(self.data, &row));
+        let Some(opening) = prompt_hash(self.data, &row) else { return };
+        self.hashes.insert(opening);
+
+        if !self.data.options.predates_identities
+            && let Some(conversation) = conversation_hash(self.data, &row, opening)
+        {
+            let hashes = self.conversations.entry(opening).or_default();
+            if hashes.len() <= MAX_RANKED_PROMPTS {
+                hashes.insert(conversation);
+            }
+        }
     }
+}
+
+/// The hash of an `opening` and of all questions after the first answer; `None` if there are none.
+fn conversation_hash(data: &Data, row: &Row, opening: u64) -> Option<u64> {
+    let chats = data.columns.iter().filter(|column| column.elem == Elem::Chat && !PROMPTS.contains(&&*column.name));
+    let mut content = vec![];
+    for messages in chats.filter_map(|column| row.object.get(&column.source)?.as_array()) {
+        let later = messages.iter().skip_while(|message| !is_answer(message));
+        for question in later.filter(|message| message["role"] == "user" || message["from"] == "human") {
+            append_content(question, &mut content);
+        }
+    }
+    if content.is_empty() {
+        return None;
+    }
+
+    content.extend(opening.to_be_bytes());
+    Sha256::digest(content).first_chunk().copied().map(u64::from_be_bytes)
+}
+
+fn is_answer(message: &Json) -> bool {
+    message["role"] == "assistant" || message["from"] == "gpt"
 }
 
 /// The hash of a row's prompt with its images; `None` if the row has none of the declared columns, or no form.
@@ -105,7 +181,6 @@ fn prompt_hash(data: &Data, row: &Row) -> Option<u64> {
         match cell {
             // A whole conversation has its prompt before the first answer.
             Json::Array(messages) if column.elem == Elem::Chat && !has_named_prompt => {
-                let is_answer = |message: &Json| message["role"] == "assistant" || message["from"] == "gpt";
                 for message in messages.iter().take_while(|message| !is_answer(message)) {
                     append_content(message, &mut content);
                 }

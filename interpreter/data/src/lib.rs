@@ -30,6 +30,7 @@ mod forms;
 mod headers;
 mod held_out;
 pub mod huggingface;
+mod identity;
 mod images;
 pub mod media;
 mod media_value;
@@ -38,11 +39,14 @@ mod null_padding;
 mod path;
 mod read_error;
 mod reading;
+mod review;
+mod sources;
 mod stream;
 mod table;
 pub mod unread_parts;
 mod valued_parts;
 
+use std::cell::OnceCell;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -55,6 +59,7 @@ use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 
 use formats::{csv, json, jsonl, parquet, range};
+use forms::pairs::PairSplitter;
 use held_out::Side;
 use images::{Access, ImageReader};
 use missing_columns::SeenColumns;
@@ -67,9 +72,13 @@ pub use column_names::ColumnNames;
 pub use conversation::{CellError, conversation};
 pub use files::{DataFile, card, data_files, glob_files, split_files};
 pub use formats::parquet::DECODER;
-pub use headers::parameter_name;
+pub use headers::{is_parameter, parameter_name};
+pub use held_out::Split;
+pub use identity::matching_rows;
 pub use images::with_images;
 pub use read_error::{Excerpt, ReadError};
+pub use review::{RowReview, SeenRows, prompt_columns};
+pub use sources::RowSources;
 pub use stream::stream;
 pub use table::{Column, Table};
 
@@ -80,7 +89,7 @@ pub const HEAD: usize = 256;
 pub const FROM_PYTHON: &str = "from-python";
 
 /// Columns that Python rewards get without a declaration, as in verl.
-const FOR_REWARDS: [&str; 2] = ["data_source", "extra_info"];
+const FOR_REWARDS: [&str; 2] = [rlhf_graph::DATA_SOURCE, "extra_info"];
 
 /// Further rows that are searched for a column that the head lacks.
 const MAX_LOOKAHEAD: usize = 64 * HEAD;
@@ -253,10 +262,10 @@ fn feed_parts<S: Sink + Send>(
     sink: &mut S,
     file: fn(&mut S) -> &mut Option<Arc<str>>,
 ) -> std::result::Result<bool, Box<(Data, ReadError)>> {
-    let side = Side::of(parts)?;
+    let side = Side::of(parts, None)?;
     for part in parts {
         *file(sink) = (parts.len() > 1).then(|| part.data.path.as_str().into());
-        let complete = feed(&part.data, &part.path, extent, side, sink);
+        let complete = feed(&part.data, &part.path, extent, side.as_ref(), sink);
         if !complete.map_err(|error| Box::new((part.data.clone(), *error)))? {
             return Ok(false);
         }
@@ -269,10 +278,11 @@ fn feed(
     data: &Data,
     path: &Path,
     extent: Extent,
-    side: Option<Side>,
+    side: Option<&Side>,
     sink: &mut (dyn Sink + Send),
 ) -> std::result::Result<bool, Box<ReadError>> {
-    let sink = &mut FileSink { part: Arc::new(DataFile { data: data.clone(), path: path.into() }), side, sink };
+    let part = Arc::new(DataFile { data: data.clone(), path: path.into() });
+    let sink = &mut FileSink { part, side, pairs: OnceCell::new(), sink };
     // The first rows of a side may be anywhere in the file.
     let extent = if side.is_some() { Extent::All } else { extent };
     match data.format {
@@ -294,7 +304,9 @@ fn feed(
 /// A sink that attaches the file to each row, normalizes the row, and passes it on if it is on the wanted side of a split.
 struct FileSink<'a> {
     part: Arc<DataFile>,
-    side: Option<Side>,
+    side: Option<&'a Side>,
+    /// Known from the first row: the splitter, if the file has pairs that are read as labelled rows.
+    pairs: OnceCell<Option<PairSplitter>>,
     sink: &'a mut (dyn Sink + Send),
 }
 
@@ -304,11 +316,22 @@ impl Sink for FileSink<'_> {
     }
 
     fn take(&mut self, row: Row, line: Option<(u64, &str)>) {
-        let row = Row { part: Some(self.part.clone()), ..row }.normalized(&self.part.data);
-        if self.side.is_none_or(|side| side.contains(&self.part.data, &row)) {
-            self.sink.take(row, line);
-        } else {
-            self.sink.skip(&row);
+        let data = &self.part.data;
+        let row = Row { part: Some(self.part.clone()), ..row };
+        let pairs = self.pairs.get_or_init(|| PairSplitter::of(data, &row));
+        // Half of a pair is no line of the file.
+        let line = line.filter(|_| pairs.is_none());
+
+        let mut pass_on = |row: Row| {
+            if self.side.is_some_and(|side| !side.contains(data, &row)) {
+                self.sink.skip(&row);
+            } else if pairs.is_none() || !self.sink.full() {
+                self.sink.take(row, line);
+            }
+        };
+        match pairs.as_ref().filter(|pairs| pairs.is_pair(&row)) {
+            Some(pairs) => pairs.split(row).into_iter().for_each(pass_on),
+            None => pass_on(row.normalized(data)),
         }
     }
 }
@@ -372,21 +395,45 @@ impl Sink for RowBuffer<'_> {
 ///
 /// D300 for an unreadable file, D301 for a missing column, D302 for a cell of the wrong type, D314 for files without rows.
 pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
+    load_observed(data, folder, scratch, None, &mut |_| {})
+}
+
+/// [`load`], which shows each row to `observe` in the same pass, and holds a share out by an earlier `split`.
+pub fn load_observed(
+    data: &Data,
+    folder: &Path,
+    scratch: &Path,
+    split: Option<&Split>,
+    observe: &mut (dyn FnMut(&Row) + Send),
+) -> Result<Table> {
     let files = data_files(data, folder)?;
-    let side = Side::of(&files).map_err(|error| error.1.into_diagnostic())?;
+    let side = Side::of(&files, split).map_err(|error| error.1.into_diagnostic())?;
 
     let mut indices = vec![];
     let mut seen = SeenColumns::none(data);
     let mut account = Account::default();
-    for part in files {
+    let mut digests = vec![];
+    let mut sources = RowSources::default();
+    for (part, name) in files.iter().zip(sources::file_names(data, &files)) {
+        let mut identify = |row: &Row| {
+            digests.push(row.digest(data));
+            sources.add(data, &name, row);
+            observe(row);
+        };
+
         let unreadable = |e: std::io::Error| jsonl::not_opened(&part.data, &e).into_diagnostic();
         let file = File::open(&part.path).map_err(unreadable)?;
-        let mut builder = IndexBuilder::new(&part.data, file, scratch, &mut seen, &mut account);
-        feed(&part.data, &part.path, Extent::All, side, &mut builder).map_err(|error| error.into_diagnostic())?;
-        indices.push(Arc::new(builder.finish(&part)?));
+        let mut builder = IndexBuilder::new(&part.data, file, scratch, &mut seen, &mut account, &mut identify);
+        feed(&part.data, &part.path, Extent::All, side.as_ref(), &mut builder)
+            .map_err(|error| error.into_diagnostic())?;
+        indices.push(Arc::new(builder.finish(part)?));
     }
 
-    let table = Table { data: data.clone(), parts: indices, account, names: std::mem::take(&mut seen.names) };
+    digests.shrink_to_fit();
+    let names = std::mem::take(&mut seen.names);
+    let split = side.map(|side| side.split);
+    let table =
+        Table { data: data.clone(), parts: indices, account, names, digests: Arc::new(digests), sources, split };
     let problem = match table.rows() {
         _ if data.pool.is_some() => None,
         0 => Some(no_rows(data)),

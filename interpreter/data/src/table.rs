@@ -19,7 +19,9 @@ use crate::conversation::implicit_columns;
 use crate::formats::object;
 use crate::images::{Access, ImageTotals};
 use crate::missing_columns::SeenColumns;
-use crate::{Account, ColumnNames, DataFile, Extent, Row, Sink, cell, data_error, for_rewards, media};
+use crate::{
+    Account, ColumnNames, DataFile, Extent, Row, RowSources, Sink, Split, cell, data_error, for_rewards, media,
+};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,7 +67,7 @@ impl Column {
 }
 
 /// An indexed dataset. Rows stay on disk as one JSON object each: in place for JSON Lines, otherwise in an unnamed scratch file
-/// that disappears with the process. The index takes 16 bytes per row.
+/// that disappears with the process. The index takes 25 bytes per row.
 #[derive(Debug)]
 pub struct Table {
     pub(crate) data: Data,
@@ -74,6 +76,12 @@ pub struct Table {
     pub names: ColumnNames,
     /// The forms of the rows, and the columns that were read or ignored.
     pub account: Account,
+    /// The digest of each row's declared cells.
+    pub digests: Arc<Vec<u64>>,
+    /// The source of each row.
+    pub sources: RowSources,
+    /// Present if a share of its files is held out.
+    pub split: Option<Split>,
 }
 
 /// The row index of one file.
@@ -85,6 +93,8 @@ pub(crate) struct FileIndex {
     is_scratch: bool,
     offsets: Vec<RowOffset>,
     skipped_rows: usize,
+    /// The last row's number in the file. A pair that gives two rows has one number.
+    last_number: usize,
     images: ImageTotals,
     /// Checksum of the row checksums. In a scratch file, the columns that only rewards get do not count.
     checksum: crc32fast::Hasher,
@@ -141,7 +151,7 @@ impl Table {
     /// Bytes of memory that the index takes.
     pub fn index_bytes(&self) -> usize {
         let offsets = self.parts.iter().map(|part| part.offsets.capacity());
-        offsets.sum::<usize>() * size_of::<RowOffset>()
+        offsets.sum::<usize>() * size_of::<RowOffset>() + self.rows() * (size_of::<u64>() + size_of::<u8>())
     }
 
     /// Reads the cells of `columns` (indices in the declaration) at `rows` (each below [`Table::rows`]), in the given order.
@@ -166,6 +176,12 @@ impl Table {
         Ok(self.names.filled(part.row(number)?.reward_cells(part.data(), Access::Read(Some(part)))?))
     }
 
+    /// The cells of a row by their names in the file, without reading its images.
+    pub fn cells(&self, row: usize) -> Result<Map<String, Json>> {
+        let (part, number) = self.part(row)?;
+        Ok(part.row(number)?.object)
+    }
+
     /// D326 for the first of `rows` that has media.
     pub fn unseen_media(&self, rows: &[usize]) -> Option<Diagnostic> {
         rows.iter().find_map(|row| {
@@ -178,7 +194,7 @@ impl Table {
     pub fn place(&self, row: usize) -> Option<String> {
         let (part, index) = self.part(row).ok()?;
         let mut number = index + 1;
-        if part.skipped_rows > 0 {
+        if part.skipped_rows > 0 || part.last_number != part.offsets.len() {
             let files = Vec::from_iter(self.parts.iter().map(|part| DataFile::clone(&part.part)));
             let mut note_last = |rows: &[Row]| {
                 number = rows.last().map_or(number, |last| last.number);
@@ -236,12 +252,14 @@ pub(crate) struct IndexBuilder<'a> {
     source: File,
     offsets: Vec<RowOffset>,
     skipped_rows: usize,
+    last_number: usize,
     images: Cell<ImageTotals>,
     checksum: crc32fast::Hasher,
     scratch: Option<BufWriter<File>>,
     folder: &'a Path,
     seen: &'a mut SeenColumns,
     account: &'a mut Account,
+    observe: &'a mut (dyn FnMut(&Row) + Send),
     fault: Option<Box<Diagnostic>>,
 }
 
@@ -253,18 +271,21 @@ impl<'a> IndexBuilder<'a> {
         folder: &'a Path,
         seen: &'a mut SeenColumns,
         account: &'a mut Account,
+        observe: &'a mut (dyn FnMut(&Row) + Send),
     ) -> IndexBuilder<'a> {
         IndexBuilder {
             data,
             source,
             offsets: vec![],
             skipped_rows: 0,
+            last_number: 0,
             images: Cell::default(),
             checksum: crc32fast::Hasher::new(),
             scratch: None,
             folder,
             seen,
             account,
+            observe,
             fault: None,
         }
     }
@@ -291,6 +312,7 @@ impl<'a> IndexBuilder<'a> {
             is_scratch,
             offsets: self.offsets,
             skipped_rows: self.skipped_rows,
+            last_number: self.last_number,
             images: self.images.get(),
             checksum: self.checksum,
         })
@@ -360,6 +382,8 @@ impl Sink for IndexBuilder<'_> {
             }
         }
 
+        (self.observe)(&row);
+        self.last_number = row.number;
         let indexed = match line {
             Some((at, line)) => {
                 let offset = RowOffset::of(at, line.as_bytes());

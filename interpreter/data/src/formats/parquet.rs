@@ -47,7 +47,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
 
     // Choose the columns to decode: those that are declared or read implicitly, those that a form such as Alpaca may
     // use, and those that differ from a declared name only in case or spaces.
-    let mut read_paths = [&paths[..], implicit_columns(data), for_rewards(data)].concat();
+    let mut read_paths = [&paths[..], implicit_columns(data), for_rewards(data), &[rlhf_graph::DATA_SOURCE]].concat();
     let is_read_by_form = if missing_paths.is_empty() { forms::may_read_beside_declared } else { forms::may_read };
     read_paths.extend(fields.iter().map(|field| field.name()).filter(|name| {
         is_read_by_form(data, name) || declared_spelling(data, name).is_some_and(|declared| declared != *name)

@@ -6,6 +6,7 @@
 //! An addition is a column that is added to the prompt: a system message, an input or a history. A leading column is
 //! one by which a form is recognized, such as `instruction` for Alpaca.
 
+pub(crate) mod pairs;
 mod reader;
 mod table;
 mod word_boundary;
@@ -100,7 +101,7 @@ pub(crate) fn may_hold_messages(data: &Data, name: &str) -> bool {
 pub(crate) fn may_read(data: &Data, name: &str) -> bool {
     let others = [COMPLETIONS, REJECTED, LABELS, INPUTS, SYSTEMS, HISTORY];
     let is_other_column = others.into_iter().flatten().any(|column| is_same_name(name, column));
-    is_leading_column(data, name) || (uses_forms(data) && is_other_column)
+    is_leading_column(data, name) || (uses_forms(data) && is_other_column) || pairs::is_side(data, name)
 }
 
 /// Like [`may_read`], for a file that already has every column that the program declares. Only two kinds of further

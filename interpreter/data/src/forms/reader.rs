@@ -292,7 +292,8 @@ impl<'r> FormReader<'r> {
                 && let Some(cell) = self.response(column, other_names)?
             {
                 has_trl_names &= cell.name == column.source && self.mapped(&column.name).is_none();
-                answers.push((column, self.take(cell)));
+                let answer = self.take(cell);
+                answers.push((column, extracted_json(cell).map_or(answer, |text| Cow::Owned(text.into()))));
             }
         }
 
@@ -606,16 +607,34 @@ impl<'r> FormReader<'r> {
     }
 }
 
+/// The text of an `output` that is an object or a list, as in Alpaca's rows for extraction, and holds no messages.
+fn extracted_json(cell: Cell) -> Option<String> {
+    let first = cell.value.get(0).unwrap_or(cell.value);
+    let is_structured = cell.value.is_object() || cell.value.is_array();
+    if is_structured && !is_message(first) && !has_known_role(first) && is_same_name(cell.name, "output") {
+        as_text::text(cell.value)
+    } else {
+        None
+    }
+}
+
+fn has_known_role(value: &Json) -> bool {
+    let role = value["role"].as_str().or(value["from"].as_str());
+    role.is_some_and(|role| ROLES.iter().any(|known| role.eq_ignore_ascii_case(known)))
+}
+
+fn is_message(value: &Json) -> bool {
+    let has = |key: &str| value.get(key).is_some();
+    has("role") && (has("content") || has("tool_calls")) || has("from") && has("value")
+}
+
 /// The message or the list of messages that a text encodes.
 fn messages_in_text(cell: &Json) -> Option<Json> {
     let value = parse_text(cell)?;
     let first = value.get(0).unwrap_or(&value);
-    let has = |key: &str| first.get(key).is_some();
-    let is_message = has("role") && (has("content") || has("tool_calls")) || has("from") && has("value");
 
     // An answer in JSON may have such keys too.
-    let role = first["role"].as_str().or(first["from"].as_str())?;
-    (is_message && ROLES.iter().any(|known| role.eq_ignore_ascii_case(known))).then_some(value)
+    (is_message(first) && has_known_role(first)).then_some(value)
 }
 
 /// The list or the object that a text encodes, or else the cell itself.

@@ -55,9 +55,9 @@ fn load_keeps_rows_on_disk() {
         let held = MEMORY.current_usage() - before;
 
         println!("{format}: {size} bytes, {peak} at the peak, {held} held");
-        assert!(held < size / 40, "{format}: {held} of {size} bytes are held");
+        assert!(held < ROWS * 32, "{format}: {held} of {size} bytes are held");
         assert!(peak < size / 5, "{format}: {peak} of {size} bytes at the peak");
-        assert_eq!(rows.index_bytes(), ROWS * 16);
+        assert_eq!(rows.index_bytes(), ROWS * 25);
         let taken = rows.take(&[1], &[ROWS - 1, 0, 77]).unwrap();
         assert_eq!(taken, [Cells::Int(vec![(ROWS - 1) as f64, 0.0, 77.0])]);
     }

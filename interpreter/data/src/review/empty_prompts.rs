@@ -1,0 +1,68 @@
+//! D333: rows whose prompt is empty.
+
+use std::collections::BTreeSet;
+
+use rlhf_graph::diag::{Code, Diagnostic};
+use rlhf_graph::{Data, DataId, Graph, Scope};
+use rlhf_text::PLAIN_TEXT;
+use serde_json::Value as Json;
+
+use super::{Place, SeenRows, prompt_columns};
+use crate::Row;
+
+/// The rows of one dataset in which every column of the prompt is empty.
+pub(super) struct EmptyPrompts<'a> {
+    data: &'a Data,
+    columns: BTreeSet<&'a str>,
+    rows: usize,
+    empty: Vec<(usize, Place)>,
+}
+
+impl<'a> EmptyPrompts<'a> {
+    pub fn new(graph: &'a Graph, data: DataId) -> Self {
+        let scopes = (0..graph.evals.len() as u32).map(Scope::Eval).chain([Scope::Step]);
+        let columns = scopes.flat_map(|scope| prompt_columns(graph, scope, data)).collect();
+        EmptyPrompts { data: &graph.data[data.0 as usize], columns, rows: 0, empty: vec![] }
+    }
+
+    pub fn observe(&mut self, row: &Row) {
+        let has_no_text = self.columns.iter().all(|column| row.object.get(*column).is_some_and(is_empty));
+        if has_no_text && !self.columns.is_empty() && row.implicit_images().is_none() {
+            self.empty.push((self.rows, Place::of(row)));
+        }
+        self.rows += 1;
+    }
+
+    pub fn warning(&self, seen: &SeenRows) -> Option<Diagnostic> {
+        let mut used = self.empty.iter().filter(|(row, _)| seen.keeps(*row));
+        let (_, first) = used.next()?;
+
+        let path = &self.data.path;
+        let qualifier = if seen.is_complete { "" } else { "the first " };
+        let message = format!(
+            "the prompt is empty in {} of {qualifier}{} of `{path}`",
+            1 + used.count(),
+            crate::count(self.rows)
+        );
+        let help = format!(
+            "the first is {}; give each row its prompt, also under a merged cell, or remove it",
+            first.describe(path)
+        );
+        Some(Diagnostic::warning(Code::EmptyPrompt, self.data.path_span, message).help(help))
+    }
+}
+
+/// Whether a text or all questions of a conversation are blank. A plain text for language modelling needs no prompt.
+fn is_empty(cell: &Json) -> bool {
+    match cell {
+        Json::String(text) => text.trim().is_empty(),
+        Json::Object(_) => {
+            cell["content"].as_str().is_some_and(|text| text.trim().is_empty()) && cell["role"] != PLAIN_TEXT
+        }
+        Json::Array(messages) => {
+            let mut questions = messages.iter().filter(|message| message["role"] == "user").peekable();
+            questions.peek().is_some() && questions.all(is_empty)
+        }
+        _ => false,
+    }
+}

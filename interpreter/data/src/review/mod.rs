@@ -1,0 +1,121 @@
+//! The rules that need all rows of a program's datasets. `check` shows them the first rows, and a run every row.
+
+mod empty_prompts;
+mod label_balance;
+mod overlap;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rlhf_graph::diag::{Code, Diagnostic};
+use rlhf_graph::{Data, DataId, ExprRef, Graph, NodeKind, Op, Scope};
+
+use crate::{DataFile, Row};
+use empty_prompts::EmptyPrompts;
+use label_balance::LabelBalance;
+use overlap::Overlap;
+
+/// Collects what the rules need of each row. The step's `where` is applied afterwards, since it may need a tokenizer.
+pub struct RowReview<'a> {
+    datasets: &'a [Data],
+    overlaps: Vec<Overlap<'a>>,
+    empty_prompts: Vec<EmptyPrompts<'a>>,
+    label_balance: Option<LabelBalance<'a>>,
+}
+
+/// The rows of a dataset that a review has seen.
+pub struct SeenRows<'k> {
+    /// Whether they are all rows.
+    pub is_complete: bool,
+    /// For each, whether the step may take it. A row beyond the end counts as kept.
+    pub kept: &'k [bool],
+}
+
+impl SeenRows<'_> {
+    fn keeps(&self, row: usize) -> bool {
+        self.kept.get(row) != Some(&false)
+    }
+}
+
+impl<'a> RowReview<'a> {
+    /// The codes of its warnings.
+    pub const CODES: [Code; 3] = [Code::TrainTestOverlap, Code::EmptyPrompt, Code::UnbalancedLabels];
+
+    /// The values of the params on which the warnings depend.
+    pub fn params(graph: &Graph) -> Option<[f64; 2]> {
+        Some(LabelBalance::new(graph)?.weights)
+    }
+
+    /// A review that has seen no row.
+    pub fn new(graph: &'a Graph) -> RowReview<'a> {
+        let empty_prompts = (0..graph.data.len() as u32).map(|data| EmptyPrompts::new(graph, DataId(data))).collect();
+        RowReview {
+            datasets: &graph.data,
+            overlaps: Overlap::all(graph),
+            empty_prompts,
+            label_balance: LabelBalance::new(graph),
+        }
+    }
+
+    /// Adds the next row of the dataset at an index.
+    pub fn observe(&mut self, data: usize, row: &Row) {
+        self.overlaps.iter_mut().for_each(|overlap| overlap.observe(data, row));
+        self.empty_prompts[data].observe(row);
+        self.label_balance.iter_mut().for_each(|balance| balance.observe(data, row));
+    }
+
+    /// The warnings, given what was `seen` of each dataset.
+    pub fn findings(&self, seen: &[SeenRows]) -> Vec<Diagnostic> {
+        let overlaps = self.overlaps.iter().filter_map(|overlap| overlap.warning(self.datasets, seen));
+        let empty_prompts = self.empty_prompts.iter().zip(seen).filter_map(|(prompts, seen)| prompts.warning(seen));
+        overlaps
+            .chain(empty_prompts)
+            .chain(self.label_balance.as_ref().and_then(|balance| balance.warning(seen)))
+            .collect()
+    }
+}
+
+/// The columns of a dataset that the prompts of a scope read, by their names in the file.
+pub fn prompt_columns(graph: &Graph, scope: Scope, data: DataId) -> BTreeSet<&str> {
+    columns_read(graph, scope, data, &|kind| match kind {
+        NodeKind::Generate { prompt, .. } | NodeKind::Answer { prompt, .. } => Some(*prompt),
+        _ => None,
+    })
+}
+
+/// The columns of a dataset that an `operand` of the nodes of a scope reads.
+fn columns_read<'g>(
+    graph: &'g Graph,
+    scope: Scope,
+    data: DataId,
+    operand: &dyn Fn(&NodeKind) -> Option<ExprRef>,
+) -> BTreeSet<&'g str> {
+    let kinds = Vec::from_iter(graph.order(scope).into_iter().map(|id| &graph.dag.node(id).kind));
+    let parts = Vec::from_iter(kinds.iter().copied().filter_map(operand).flat_map(|root| graph.unfolded(root)));
+
+    let loaded = kinds.iter().flat_map(|kind| match kind {
+        NodeKind::Load { data: loaded, columns, .. } if *loaded == data => &columns[..],
+        _ => &[],
+    });
+    let read = loaded.filter(|(_, value)| parts.iter().any(|part| graph.expr(*part).op == Op::Value(*value)));
+    read.map(|(column, _)| graph.data[data.0 as usize].columns[*column].source.as_str()).collect()
+}
+
+/// The position of a row in its file.
+struct Place {
+    number: usize,
+    line: Option<usize>,
+    file: Option<Arc<DataFile>>,
+}
+
+impl Place {
+    fn of(row: &Row) -> Place {
+        Place { number: row.number, line: row.line, file: row.part.clone() }
+    }
+
+    /// `row 2`, with its file unless that is the dataset's `path`.
+    fn describe(&self, path: &str) -> String {
+        let file = self.file.as_ref().map(|file| &file.data.path).filter(|file| *file != path);
+        crate::place(self.number, self.line) + &file.map_or(String::new(), |file| format!(" of `{file}`"))
+    }
+}
