@@ -36,6 +36,8 @@ pub struct Encoder<'a> {
     pub roles: BTreeSet<String>,
     /// Special tokens and fixed text that the chat template writes around a message.
     pub marks: Vec<String>,
+    /// The ordinary texts that it writes before and after a user's message.
+    pub plain_marks: Option<[String; 2]>,
 }
 
 /// One row, tokenised.
@@ -127,6 +129,7 @@ impl<'a> Encoder<'a> {
             complete: false,
             roles: template::roles(tokens),
             marks: template::marks(tokens),
+            plain_marks: template::plain_marks(tokens),
         })
     }
 

@@ -29,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rlhf_base::files;
+use rlhf_data::RowReview;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardSource};
@@ -207,10 +208,14 @@ impl Session {
         let mut compute = || preview::compute(graph, &view, &mut loader, shown_rows, &mut load);
         // A preview that shows rows is not cached, since rows may contain secrets.
         let key = if shown_rows == 0 { result_cache::key(&("preview", inputs)) } else { None };
-        match key {
+        let mut preview = match key {
             Some(key) => self.previews.get_or_compute(&key, || Some(compute())),
             None => compute(),
-        }
+        };
+
+        let parameters = rlhf_workers::reward::column_parameters(&graph.rewards, folder);
+        preview.datasets.iter_mut().for_each(|data| data.usage.note_taken(&parameters));
+        preview
     }
 
     /// Runs the rules that need only rows. A clean result is cached, and then no row is read.
@@ -223,7 +228,8 @@ impl Session {
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
         let stamps = loader.stamps();
-        let Some(key) = result_cache::key(&row_rule_inputs(graph, view, &stamps, extent)) else {
+        let Some(key) = result_cache::key(&(row_rule_inputs(graph, view, &stamps, extent), RowReview::params(graph)))
+        else {
             return without_tokens::check(graph, view, loader, sources);
         };
 

@@ -40,6 +40,8 @@ pub struct DataPreview {
     /// The form and the columns of the rows.
     #[serde(flatten)]
     pub usage: DataUse,
+    /// The number of further rows in its file that `held=` takes; 0 unless all were read.
+    pub rows_held_out: usize,
 }
 
 impl Preview {
@@ -54,9 +56,11 @@ impl Preview {
         };
         let line = |data: &DataPreview| {
             let first = if data.complete { "" } else { "the first " };
-            let rows = rlhf_data::count(data.rows);
+            let rows = rlhf_data::count(data.rows + data.rows_held_out);
+            let held_out =
+                if data.rows_held_out > 0 { format!("; {} held out", data.rows_held_out) } else { String::new() };
             let skipped = if data.rows_used < data.rows { "; the others are skipped" } else { "" };
-            format!("{} of {first}{rows} of `{}`{skipped}{}", data.rows_used, data.name, data.usage.clauses())
+            format!("{} of {first}{rows} of `{}`{held_out}{skipped}{}", data.rows_used, data.name, data.usage.clauses())
         };
         self.datasets.iter().filter(needs_line).map(line).collect()
     }
@@ -105,12 +109,20 @@ pub(crate) fn compute(
             rows_used,
             complete: matches!(read, Some(Ok(true))),
             usage: account.summary(data, encoders.first().map(|encoder| encoder.tokens)),
+            rows_held_out: 0,
         });
 
         for row in head.rows.iter().filter(is_used).take(shown_rows) {
             let step_encoders = encoders.iter().filter(|encoder| encoder.call.scope == Scope::Step);
             preview.rows.extend(step_encoders.filter_map(|encoder| show(graph, encoder, &data.name, row)));
         }
+    }
+
+    let is_split = |name: &str| graph.data.iter().any(|data| data.name == name && data.options.part.is_some());
+    let mut sides = Vec::from_iter(preview.datasets.iter_mut().filter(|data| data.complete && is_split(&data.name)));
+    sides.sort_by_key(|data| data.trained);
+    if let [held_out, training] = &mut sides[..] {
+        training.rows_held_out = held_out.rows;
     }
     preview
 }

@@ -63,10 +63,11 @@ fn measure(
     let data = &graph.data[call.prompt.as_ref().and(call.data)?];
     let is_in_step = call.scope == Scope::Step;
 
-    let extent = match graph.most(graph.origin(graph.rollout(call.rollout).rows)) {
+    let eval = if let Scope::Eval(eval) = call.scope { graph.evals.get(eval as usize) } else { None };
+    let extent = match graph.most(graph.origin(graph.rollout(call.rollout).rows)).zip(eval) {
         // These rows differ only in their number, and may be billions.
         _ if data.format == DataFormat::Range => Extent::Head,
-        Some(evaluated) if !is_in_step => Extent::First(evaluated),
+        Some((evaluated, eval)) if !eval.draws_rows => Extent::First(evaluated / eval.copies()),
         _ => Extent::All,
     };
     let files = data_cache::locate(data, folder, extent).ok()??;

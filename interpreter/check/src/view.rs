@@ -45,8 +45,6 @@ pub struct Call {
     pub is_open_ended: bool,
     /// The dataset of its rows.
     pub data: Option<usize>,
-    /// True for `prompt:`, which puts another call's responses behind a new prompt.
-    pub is_reprompt: bool,
     /// The response axis.
     pub axis: String,
     /// The most tokens of a response.
@@ -250,7 +248,6 @@ impl View {
             has_trl_forms: load.is_some_and(|(data, ..)| graph.data[data.0 as usize].options.trl.is_some()),
             has_images: super::rule::images::has_images(graph, prompt),
             has_engine: matches!(node.kind, NodeKind::Generate { engine: Some(_), .. }),
-            is_reprompt: matches!(node.kind, NodeKind::Select { .. }),
             axis: axis.name.clone(),
             limit,
             limit_param: None,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use rayon::prelude::*;
+use rlhf_data::{RowReview, SeenRows};
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 
 use super::data_cache::RowLoader;
-use super::rule::overlap::Overlap;
 use super::rule::plain_form::PlainForm;
 use super::rule::{columns, nones, row_count};
 use super::view::View;
@@ -17,7 +17,9 @@ use super::view::View;
 /// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
 pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut Sources) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
-    let mut overlap = Overlap::new(graph, view);
+    let mut review = RowReview::new(graph);
+    let mut is_kept = vec![vec![]; graph.data.len()];
+    let mut is_complete = vec![false; graph.data.len()];
     let mut plain_form = PlainForm::default();
     let mut missing_prompts = BTreeMap::new();
 
@@ -31,10 +33,13 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
         let mut kept_count = 0;
 
         let read = loader.for_each_batch(index, "reading", &mut |rows| {
-            let kept: Vec<_> = match &view.filters[index] {
-                Some(filter) => rows.par_iter().filter(|row| !filter.eval(*row).is_filtered_out).collect(),
-                None => rows.iter().collect(),
-            };
+            match &view.filters[index] {
+                Some(filter) => is_kept[index].par_extend(rows.par_iter().map(|row| !filter.eval(row).is_filtered_out)),
+                None => is_kept[index].resize(count + rows.len(), true),
+            }
+            let kept = Vec::from_iter(
+                rows.iter().zip(&is_kept[index][count..]).filter_map(|(row, is_kept)| is_kept.then_some(row)),
+            );
             count += rows.len();
             kept_count += kept.len();
 
@@ -42,7 +47,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             unseen_media = unseen_media.take().or_else(|| rlhf_data::media::check(data, kept.iter().copied()));
             columns::check_prompts(view, (index, data), rows, &mut null_prompts);
             parses.iter_mut().for_each(|parse| parse.observe(rows));
-            overlap.observe(index, rows, &kept);
+            rows.iter().for_each(|row| review.observe(index, row));
             plain_form.observe(data, rows);
             ControlFlow::Continue(())
         });
@@ -63,7 +68,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
                 diagnostics.extend(nones::findings(parses, graph, &data.path));
                 diagnostics.extend(unseen_media);
                 missing_prompts.extend(null_prompts);
-                overlap.read(index, complete);
+                is_complete[index] = complete;
             }
         }
     }
@@ -77,7 +82,8 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
         }
     }
 
-    diagnostics.extend(overlap.findings());
+    let seen = is_kept.iter().zip(is_complete).map(|(kept, is_complete)| SeenRows { is_complete, kept });
+    diagnostics.extend(review.findings(&Vec::from_iter(seen)));
     diagnostics.extend(plain_form.finding(graph));
     diagnostics
 }

@@ -245,7 +245,7 @@ impl UnsupervisedRows {
                 "leave such rows out of the data: they only teach the model to stop immediately".to_string(),
             ),
             Cause::NoAssistantToken => (
-                format!("the assistant's messages in {name} are empty"),
+                format!("the assistant's messages in {name} are empty or masked"),
                 "leave such rows out of the data: there is nothing to learn from them".into(),
             ),
             Cause::EmptyMessage => {

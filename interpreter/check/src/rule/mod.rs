@@ -8,7 +8,6 @@ pub mod environment;
 pub mod images;
 pub mod length;
 pub mod nones;
-pub mod overlap;
 pub mod plain_form;
 pub mod python_names;
 pub mod reward;

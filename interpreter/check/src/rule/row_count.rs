@@ -61,7 +61,10 @@ fn batch(graph: &Graph, index: usize) -> Option<(usize, Span)> {
         let node = graph.dag.node(id);
         match &node.kind {
             NodeKind::Load { data, axis, .. } if data.0 as usize == index => match graph.axis(*axis).size {
-                AxisSize::Fixed(n) => Some((n, node.span)),
+                AxisSize::Fixed(n) => match node.scope {
+                    Scope::Step => Some((n, node.span)),
+                    Scope::Eval(eval) => Some((n / graph.evals[eval as usize].copies(), node.span)),
+                },
                 _ => None,
             },
             _ => None,

@@ -1,4 +1,4 @@
-//! D305 and D308 to D311: the chat template against the data.
+//! D305, D308 to D311 and D334: the chat template against the data.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use regex::Regex;
 use rlhf_base::files::alike;
 use rlhf_data::Row;
 use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_text::{Conversation, Tokenizer, Turn};
+use rlhf_text::{Conversation, Tokenizer, Turn, empty_thought};
 
-use crate::encoder::{EncodeError, Encoder, Example, Tally};
+use crate::encoder::{EncodeError, Encoder, Example, Response, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
 
 /// A text that no data has and no template changes.
@@ -19,6 +19,9 @@ const ROLES: [&str; 5] = ["system", "user", "assistant", "tool", "developer"];
 
 /// The most roles tracked; with more, the column is no conversation.
 const MAX_ROLES: usize = 64;
+
+/// Tokens at the start of an answer that are searched for an empty thought.
+const THOUGHT_TOKENS: usize = 32;
 
 /// Statistics of the chat template on the rows of one call.
 #[derive(Default)]
@@ -89,7 +92,7 @@ impl TemplateStats {
             let mut messages = chat.messages.iter();
             messages.any(|m| m.text().contains(mark.as_str()))
         };
-        if let Some(mark) = encoder.marks.iter().find(in_text) {
+        if let Some(mark) = encoder.marks.iter().find(in_text).or_else(|| typed_mark(encoder, chat)) {
             self.marked.add(encoder, row);
             self.mark.get_or_insert_with(|| mark.clone());
         }
@@ -97,7 +100,9 @@ impl TemplateStats {
         // A row counts once per code, however many of its messages or fields have that warning.
         let mut codes = BTreeSet::new();
         let dropped_tools = encoder.tokens.dropped_tools(chat);
-        let remarks = example.response.iter().flat_map(|r| &r.remarks).chain(&dropped_tools);
+        let of_loss = [trained_empty_thought(encoder, example), unread_weight(encoder, example)];
+        let remarks =
+            example.response.iter().flat_map(|r| &r.remarks).chain(&dropped_tools).chain(of_loss.iter().flatten());
         for remark in remarks.filter(|remark| codes.insert(&remark.code)) {
             let known = self.remarks.iter().position(|(d, _)| d.code == remark.code);
             let index = known.unwrap_or_else(|| {
@@ -176,6 +181,45 @@ impl TemplateStats {
         let help = "leave such rows out of the data: there is nothing to learn from them";
         Some(Finding::error(Code::NoSupervisedToken, Subject::Response(encoder.index), message, help))
     }
+}
+
+/// The first of the template's [`plain_marks`], if a message has both of them.
+fn typed_mark<'e>(encoder: &'e Encoder, chat: &Conversation) -> Option<&'e String> {
+    let [before, after] = encoder.plain_marks.as_ref()?;
+    let has_both = |text: &str| text.split_once(before).is_some_and(|(_, rest)| rest.contains(after));
+    chat.messages.iter().any(|message| has_both(&message.text())).then_some(before)
+}
+
+/// D339 if a trained answer has a weight that the loss mask cannot express.
+fn unread_weight(encoder: &Encoder, example: &Example) -> Option<Diagnostic> {
+    let TextOrChat::Chat(answers) = &example.response.as_ref().filter(|_| encoder.call.trained)?.source else {
+        return None;
+    };
+    let field = answers.messages.iter().find_map(|message| message.fractional_weight())?;
+    let message = format!("an answer's `{field}` is neither 0 nor 1, and counts as 1");
+    let help = "for other weights, declare a column and multiply the loss by it";
+    Some(Diagnostic::warning(Code::UnreadPart, Default::default(), message).help(help))
+}
+
+/// D334 if a trained answer begins with an empty thought that no message has.
+fn trained_empty_thought(encoder: &Encoder, example: &Example) -> Option<Diagnostic> {
+    let Response { ids, loss_mask, .. } = example.response.as_ref().filter(|_| encoder.call.trained)?;
+    if example.chat.as_ref()?.messages.iter().any(|message| empty_thought(&message.text()).is_some()) {
+        return None;
+    }
+
+    let mut starts = (0..loss_mask.len()).filter(|at| loss_mask[*at] && loss_mask[..*at].last() != Some(&true));
+    let message = starts.find_map(|start| {
+        let answer = encoder.tokens.decode_all(&ids[start..ids.len().min(start + THOUGHT_TOKENS)]);
+        Some(format!("the chat template adds the empty thought {:?}, which is trained", empty_thought(&answer)?))
+    })?;
+    let remedy = match encoder.tokens.template() {
+        Some(template) if template.contains("enable_thinking") => "`enable_thinking: false` moves it into the prompt",
+        _ => "choose a `template:` without it",
+    };
+    let help =
+        format!("the model learns to begin every answer so; {remedy}, or give the answers a `reasoning_content`");
+    Some(Diagnostic::warning(Code::EmptyThought, Default::default(), message).help(help))
 }
 
 /// The end of a help text, for prompts that need no template.
@@ -270,4 +314,16 @@ pub fn marks(tokens: &Tokenizer) -> Vec<String> {
         marks.push(before.into());
     }
     marks
+}
+
+/// The ordinary texts that the template writes just before and after a user's message, such as `[INST]` and `[/INST]`.
+pub fn plain_marks(tokens: &Tokenizer) -> Option<[String; 2]> {
+    let rendered = tokens.render(&Conversation::user(PROBE), Turn::Open).ok()?;
+    let plain = tokens.special().iter().fold(rendered, |text, special| text.replace(special, "\n"));
+    let (before, after) = plain.split_once(PROBE)?;
+
+    let marks = [before.split_whitespace().next_back()?, after.trim_start().lines().next()?.trim_end()];
+    // A bare role, such as `user`, is also a word.
+    let is_mark = |mark: &&str| mark.len() > 3 && mark.contains(|c: char| c.is_ascii_punctuation());
+    marks.iter().all(is_mark).then(|| marks.map(String::from))
 }

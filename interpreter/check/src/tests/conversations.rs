@@ -81,7 +81,7 @@ fn conversation_faults_are_reported_with_their_row() {
         (
             json!([ask, message("assistant", " ")]),
             "D305",
-            "no response token of row 300 reaches the loss: the assistant's messages in `messages` are empty",
+            "no response token of row 300 reaches the loss: the assistant's messages in `messages` are empty or masked",
         ),
         (
             json!([message("user", &long), message("assistant", "5")]),
@@ -184,7 +184,7 @@ fn preference_pairs_are_checked_after_their_common_prefix() {
     assert_eq!(codes(&diagnostics), ["D305"], "{diagnostics:#?}");
     assert_eq!(
         diagnostics[0].message,
-        "no response token of row 2 reaches the loss: the assistant's messages in `rejected` are empty"
+        "no response token of row 2 reaches the loss: the assistant's messages in `rejected` are empty or masked"
     );
 
     folder.write("rows.jsonl", &pair(&("a".repeat(40) + "5"), &("a".repeat(40) + "6")));
