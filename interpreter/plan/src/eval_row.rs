@@ -1,5 +1,7 @@
 //! One row of an evaluation, as the ranks store it and reports read it.
 
+use std::collections::HashMap;
+
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
@@ -27,11 +29,57 @@ pub struct EvalRow {
     /// The metrics in which `otherwise:` stands for a reward that failed on this row.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<String>,
+    /// A checksum of the row's declared cells, which its copies share. Since format 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub row_id: Option<u32>,
+    /// A checksum of what a sampled response is given: the prompt, and in an episode also the cells. Since format 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem_id: Option<u32>,
+    /// The row's source, if its dataset has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// The cells by which its responses are judged, such as the right answer, abridged.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub columns: IndexMap<String, String>,
 }
 
 impl EvalRow {
+    /// The row's value of a metric.
+    pub fn value(&self, metric: &str) -> Option<f64> {
+        *self.metrics.get(metric)?
+    }
+
+    /// The row's weight in a metric.
+    pub fn weight(&self, metric: &str) -> f64 {
+        self.weights.get(metric).copied().unwrap_or(1.0)
+    }
+
     /// Whether the row's value of a metric stands for a failed reward.
     pub fn has_failed(&self, metric: &str) -> bool {
         self.failed.iter().any(|name| name == metric)
     }
+}
+
+/// Groups the positions of `rows` by their prompt, since copies of a prompt are one observation.
+///
+/// Without a `problem_id`, a prompt that over a quarter of the rows have is only an opening, as of a chat. Its rows are
+/// told apart by their cells.
+pub fn by_prompt(rows: &[&EvalRow]) -> Vec<Vec<usize>> {
+    let mut counts = HashMap::<u32, usize>::new();
+    rows.iter().for_each(|row| *counts.entry(row.prompt_id).or_default() += 1);
+
+    let mut groups = IndexMap::<_, Vec<usize>>::new();
+    for (position, row) in rows.iter().enumerate() {
+        let is_opening = 4 * counts[&row.prompt_id] > rows.len();
+        let cells = is_opening.then(|| row.row_id.unwrap_or(position as u32));
+        groups.entry((row.prompt_id, row.problem_id.or(cells))).or_default().push(position);
+    }
+    groups.into_values().collect()
+}
+
+/// The standard error of a sum of independent `deviations` that add up to 0; `None` for a single one.
+pub fn standard_error(deviations: &[f64]) -> Option<f64> {
+    let n = deviations.len() as f64;
+    let squares: f64 = deviations.iter().map(|deviation| deviation.powi(2)).sum();
+    (n > 1.0).then(|| (squares * n / (n - 1.0)).sqrt())
 }

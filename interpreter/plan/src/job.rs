@@ -449,6 +449,13 @@ pub enum Event {
         /// The checkpoint's directory.
         path: String,
     },
+    /// Rounding a saved f32 model to the nearest bf16 would lose much of its training. Any rank may send it.
+    LossInBf16 {
+        /// The checkpoint's directory.
+        path: String,
+        /// The share of the model's change that would be lost.
+        share: f64,
+    },
     /// A batch was recorded. Any rank may send it.
     Recorded {
         /// The iteration of the batch.
@@ -523,13 +530,20 @@ pub enum Event {
 /// The metric `NAME/failed` of every external reward and environment: the fraction of its calls that failed.
 pub const FAILED: &str = "failed";
 
+/// The metric that is shown as the ± of `held_reward`.
+pub const STANDARD_ERROR: &str = "standard_error";
+const HELD_REWARD: &str = "held_reward";
+
 /// The `NAME` of a metric `NAME/failed`.
 pub fn failing_reward(metric: &str) -> Option<&str> {
     metric.strip_suffix(FAILED)?.strip_suffix('/')
 }
 
-/// Whether a metric is worth showing: a failure rate is not while it is 0 in all `reports`.
+/// Whether a metric is worth showing by itself: a failure rate is not while it is 0 in all `reports`, nor is another's ±.
 pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
+    if name == STANDARD_ERROR {
+        return reports.into_iter().all(|report| report.standard_error(HELD_REWARD).is_none());
+    }
     let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
     failing_reward(name).is_none() || reports.into_iter().any(has_failures)
 }
@@ -563,6 +577,16 @@ pub struct Report {
     /// Utilisation of rank 0's GPU during the iteration, 0 to 1; absent on CPUs and without NVML.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_utilisation: Option<f64>,
+    /// The metrics of each source, if the rows have several: an evaluation's means over rows, or the step's `reward`.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub sources: IndexMap<String, IndexMap<String, f64>>,
+}
+
+impl Report {
+    /// The standard error that is logged beside a metric. Tasks log that of `held_reward`.
+    pub fn standard_error(&self, metric: &str) -> Option<f64> {
+        *self.metrics.get(STANDARD_ERROR).filter(|_| metric == HELD_REWARD && self.metrics.contains_key(metric))?
+    }
 }
 
 fn is_zero(count: &u64) -> bool {

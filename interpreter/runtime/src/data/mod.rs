@@ -1,5 +1,6 @@
 //! The data loader: the rows of each batch, and their cells as values.
 
+mod epochs;
 mod order;
 
 use rlhf_data::{Column, Table};
@@ -9,10 +10,10 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Value};
 
-pub use order::{Order, batch_rows, batches, permutation};
+pub use epochs::{EditedEpoch, Epochs, RowFilter};
+pub use order::{Order, batches, permutation};
 
-/// Loads `columns` at `rows`, as values over `axis`. Indices come from [`batch_rows`] or are below
-/// [`Table::rows`].
+/// Loads `columns` at `rows`, as values over `axis`. Indices are below [`Table::rows`].
 pub fn values(table: &Table, columns: &[usize], axis: AxisId, rows: &[usize]) -> Result<Vec<Value>> {
     if let Some(column) = columns.iter().find(|column| **column >= table.width()) {
         return Err(Fault::internal(format!("the dataset has no column {column}")));

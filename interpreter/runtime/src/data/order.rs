@@ -1,10 +1,5 @@
 //! The batch sampler: a new shuffle for every epoch, fixed by the seed.
 
-use rlhf_data::count as count_of;
-use rlhf_graph::diag::Code;
-
-use crate::fault::{Fault, Result};
-
 /// Full batches in one epoch. The remainder is dropped (`drop_last`); the next shuffle drops other rows.
 pub fn batches(rows: usize, batch: usize) -> usize {
     rows / batch.max(1)
@@ -17,26 +12,6 @@ pub enum Order {
     Seeded(u64),
     /// File order, unshuffled.
     Data,
-}
-
-/// The rows of batch `index` of an epoch, `index` below [`batches`].
-///
-/// D314 when the dataset is smaller than one batch.
-pub fn batch_rows(order: Order, epoch: u64, rows: usize, batch: usize, index: usize) -> Result<Vec<usize>> {
-    let count = batches(rows, batch);
-    if count == 0 {
-        return Err(Fault::code(Code::TooFewRows, format!("{} cannot fill one batch of {batch}", count_of(rows)))
-            .help(format!("a batch of at most {rows}, or more rows")));
-    }
-    if index >= count {
-        return Err(Fault::internal(format!("batch {index} of an epoch of {count} batches does not exist")));
-    }
-
-    let batch = index * batch..(index + 1) * batch;
-    Ok(match order {
-        Order::Seeded(seed) => permutation(&[seed, epoch], rows)[batch].to_vec(),
-        Order::Data => batch.collect(),
-    })
 }
 
 /// 0, 1, …, n−1 in an order that `key` fixes: Fisher–Yates over a splitmix64 stream.

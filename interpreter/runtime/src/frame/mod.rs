@@ -9,7 +9,7 @@ mod rollout;
 mod weight_sync;
 mod wire;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 
 use indexmap::IndexMap;
@@ -48,6 +48,17 @@ pub struct QueuedBatch {
     pub states: BTreeMap<u32, Vec<u64>>,
     /// `reached[i]` is the iteration in which the batch was at position `i` of the queue. Position 0 is the front.
     pub reached: Vec<usize>,
+    /// The dataset's cursor before the batch was read. Since format 7.
+    #[serde(default)]
+    pub cursor: Option<usize>,
+}
+
+impl QueuedBatch {
+    /// The dataset's `cursor` as it was before a queue was read.
+    pub fn rewind(queue: &VecDeque<QueuedBatch>, cursor: usize) -> usize {
+        let queued_rows = queue.iter().map(|batch| batch.rows.len()).sum();
+        queue.front().and_then(|oldest| oldest.cursor).unwrap_or(cursor.saturating_sub(queued_rows))
+    }
 }
 
 /// The values of one iteration or one evaluation.
@@ -86,6 +97,7 @@ pub struct Frame {
     pub early_rewards: EarlyRewards,
     /// Metrics and extra data of rewards, by node.
     pub reward_info: HashMap<NodeId, RewardInfo>,
+    /// The worst scores of the iterations before this one.
     pub earlier_worst: WorstScores,
     /// The program's metrics.
     pub metrics: IndexMap<String, Option<f64>>,

@@ -24,7 +24,7 @@ pub type Pools = BTreeMap<DataId, PoolRows>;
 #[derive(Clone, Debug, Default)]
 pub struct PoolRows(pub BTreeMap<usize, Rc<PoolRow>>);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct PoolRow {
     /// The iteration that appended it, and the row of the data that it came from.
     pub iteration: usize,
@@ -34,7 +34,7 @@ pub struct PoolRow {
     pub responses: BTreeMap<usize, Vec<PooledResponse>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct PooledResponse {
     pub info: ResponseInfo,
     pub held: Option<Rc<Response>>,

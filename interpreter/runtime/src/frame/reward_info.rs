@@ -22,7 +22,7 @@ pub struct RewardInfo {
     /// Extra data of the responses that `samples.jsonl` keeps, by response.
     responses: BTreeMap<usize, Map<String, Json>>,
     metrics: BTreeMap<String, f64>,
-    /// In an evaluation, the rows of the data on which a call failed.
+    /// In an evaluation, the positions of the rows on which a call failed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     failed_rows: BTreeSet<usize>,
     /// The value of `otherwise: worst`.

@@ -41,7 +41,8 @@ impl Schedule<'_> {
 
         // Fill the queue, but not beyond the end of the run.
         let remaining_batches = (self.setup.scheduled + 1 - iteration).saturating_mul(rounds);
-        let queue = position.queues.entry(graph.data[data.0 as usize].name.clone()).or_default();
+        let name = &graph.data[data.0 as usize].name;
+        let queue = position.queues.entry(name.clone()).or_default();
         while queue.len() < remaining_batches.min(depth + 1) {
             let number = queue.back().map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
             // With `rounds:` the iteration that will use a batch is not known.
@@ -52,6 +53,7 @@ impl Schedule<'_> {
             if rounds > 1 || priority_reads_state {
                 pending.extend(queue.iter().flat_map(|batch| &batch.rows));
             }
+            let cursor = Some(position.cursors.get(name).copied().unwrap_or(0));
             let rows = match self.next_batch(load, prompt_iteration, &pending, &mut position.cursors) {
                 // No row may meet the `where` condition yet. Use the queued batches first, and try again later.
                 Err(fault) if fault.diagnostic.code == Code::TooFewRows && !queue.is_empty() => break,
@@ -61,6 +63,7 @@ impl Schedule<'_> {
             let mut batch = QueuedBatch {
                 number,
                 rows,
+                cursor,
                 iteration: prompt_iteration,
                 reached: vec![iteration; depth + 1],
                 ..QueuedBatch::default()
@@ -91,9 +94,10 @@ impl Schedule<'_> {
             return Ok(());
         };
 
-        *cursor = cursor.saturating_sub(queue.iter().map(|batch| batch.rows.len()).sum());
+        *cursor = QueuedBatch::rewind(queue, *cursor);
         let mut pending = BTreeSet::new();
         for mut batch in std::mem::take(queue) {
+            batch.cursor = position.cursors.get(name).copied();
             batch.rows = match self.next_batch(load, batch.iteration, &pending, &mut position.cursors) {
                 // The step reads such a batch again when it needs it.
                 Err(fault) if fault.diagnostic.code == Code::TooFewRows => break,

@@ -11,8 +11,11 @@ mod inspection;
 mod iteration_end;
 mod ledger;
 mod lookahead;
+mod moved_rows;
 mod out_of_memory;
 mod refill;
+mod row_filter;
+mod row_preparation;
 mod row_usage;
 mod schedule;
 mod scored_thoughts;
@@ -41,7 +44,7 @@ use crate::frame::Frame;
 use crate::guards::Guards;
 use crate::ranks::{Communicator, WeightCopies, agreement};
 use crate::rollout::{Generator, Rewards};
-use crate::save::{Saver, TrainingState, evaluation_rows};
+use crate::save::{Saver, TrainingState, add_source_means, evaluation_rows};
 use crate::setup::Setup;
 use crate::timeline::Timeline;
 use crate::train::Trainer;
@@ -128,7 +131,9 @@ impl Rank<'_> {
         let resumed_after = self.saver.resumed().iteration;
         self.watchdog.stop().finished(resumed_after);
         self.warn_of_unreached_inspections(resumed_after);
-        if !self.saver.resumed().evaluated {
+        // A launch ends where it begins if it only evaluates, or if an edit has removed the remaining rows.
+        let is_shortened = self.setup.job.iterations.is_some() || !self.setup.moved_rows.is_empty();
+        if !self.saver.resumed().evaluated || (is_shortened && last == resumed_after) {
             self.evaluate_and_save(resumed_after, open)?;
         }
 
@@ -315,6 +320,7 @@ impl Rank<'_> {
             report.engine_bytes += eval_report.engine_bytes;
         }
 
+        add_source_means(self.setup, &stored_rows, &mut report);
         self.saver.log_evaluation_rows(iteration, &stored_rows);
         let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
         self.saver.evaluated(iteration, is_reported.then_some(&report), &stored_rows);

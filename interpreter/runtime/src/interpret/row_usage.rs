@@ -11,7 +11,7 @@ use rlhf_graph::{DataId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 
 use super::schedule::{Load, Schedule};
-use crate::data::{self, Order};
+use crate::data;
 use crate::events;
 use crate::fault::Fault;
 
@@ -41,13 +41,39 @@ impl Schedule<'_> {
             self.setup.warn(Fault::new(message).help("give it more epochs to train further"));
         }
 
-        if self.setup.last > done {
+        if self.setup.last > done || !self.setup.moved_rows.is_empty() {
             for load in self.reported_loads() {
                 events::emit(Event::Note { text: self.planned_rows(load) + &self.data_use(load.0).clauses() });
             }
         }
         if self.setup.rank == 0 {
             self.announce_held_out();
+            (0..self.setup.graph.evals.len()).for_each(|eval| self.announce_evaluated_rows(eval));
+        }
+    }
+
+    /// Says which rows an evaluation reads, if they are drawn, repeated or of several sources.
+    fn announce_evaluated_rows(&self, index: usize) {
+        let graph = self.setup.graph;
+        let eval = &graph.evals[index];
+        for (data, axis, _) in graph.loads(Scope::Eval(index as u32)) {
+            let table = &self.setup.tables[data.0 as usize];
+            if !eval.draws_rows && eval.copies() == 1 && table.sources.count() < 2 {
+                continue;
+            }
+
+            let rows = &self.eval_rows(index)[&axis];
+            let name = &graph.data[data.0 as usize].name;
+            let mut text =
+                format!("held  {} of {} of `{name}`", rows.len() / eval.copies(), count(table.rows(), "row"));
+            let sources = BTreeSet::from_iter(rows.iter().filter_map(|row| table.sources.of(*row)));
+            if !sources.is_empty() {
+                text += &format!(", from {} of {} sources", sources.len(), table.sources.count());
+            }
+            if let Some(samples) = eval.samples {
+                text += &format!("; {samples} samples of each, so means are avg@{samples}");
+            }
+            events::emit(Event::Note { text });
         }
     }
 
@@ -75,12 +101,14 @@ impl Schedule<'_> {
             NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. } => Some(&**self.setup.tokenizer(*model)),
             _ => None,
         });
-        self.setup.tables[data.0 as usize].account.summary(&graph.data[data.0 as usize], tokenizer)
+        let mut usage = self.setup.tables[data.0 as usize].account.summary(&graph.data[data.0 as usize], tokenizer);
+        usage.note_taken(&self.setup.reward_parameters);
+        usage
     }
 
     /// Says how many rows were used after the first `done` iterations, where that was not known at the start.
     pub fn report_rows(&self, done: usize) {
-        for (data, ..) in self.reported_loads().into_iter().filter(|load| self.is_chosen_at_run_time(*load)) {
+        for (data, ..) in self.reported_loads().into_iter().filter(|(data, ..)| !self.setup.reads_in_order(*data)) {
             let usage = self.row_usage.borrow();
             let Some(rows) = usage.get(&data) else { continue };
             let number_of = |wanted: RowUsage| rows.iter().filter(|row| **row == wanted).count();
@@ -104,7 +132,9 @@ impl Schedule<'_> {
 
     pub(super) fn record_usage(&self, data: DataId, row: usize, usage: RowUsage) {
         if self.setup.rank == 0 && self.setup.graph.pool(data).is_none() {
-            let unread = || vec![RowUsage::Unread; self.setup.tables[data.0 as usize].rows()];
+            let initial =
+                |row| if self.setup.epochs[&data].filter.keeps(row) { RowUsage::Unread } else { RowUsage::Filtered };
+            let unread = || (0..self.setup.tables[data.0 as usize].rows()).map(initial).collect();
             let mut datasets = self.row_usage.borrow_mut();
             let rows = datasets.entry(data).or_insert_with(unread);
             rows[row] = rows[row].max(usage);
@@ -120,15 +150,16 @@ impl Schedule<'_> {
     /// The status line about a dataset at the start, such as "data  80 of 100 rows of `train`, in 10 iterations of 8".
     fn planned_rows(&self, load @ (data, axis, _): Load) -> String {
         let table = &self.setup.tables[data.0 as usize];
-        let rows = table.rows();
+        let epochs = &self.setup.epochs[&data];
+        let rows = epochs.kept_rows();
         let batch = self.setup.graph.most(axis).unwrap_or(1);
         let iterations = self.setup.last;
 
-        let is_upper_bound = self.is_chosen_at_run_time(load);
+        let is_upper_bound = !self.setup.reads_in_order(data) || epochs.edited.is_some();
         let used = if is_upper_bound {
             rows.min(iterations.saturating_mul(batch).saturating_mul(self.rounds(load)))
         } else {
-            distinct_rows(self.order(data), rows, batch, iterations)
+            epochs.distinct_rows(iterations)
         };
         let bound = if is_upper_bound { "at most " } else { "" };
         let share = self.share_of_rows(data, used);
@@ -137,9 +168,20 @@ impl Schedule<'_> {
         if table.rows_on_other_side() > 0 {
             text += &format!("; {} held out", table.rows_on_other_side());
         }
+        if rows < table.rows() {
+            text += &format!("; {} skipped by `where`", table.rows() - rows);
+        }
+        if table.sources.count() > 1 {
+            text += &format!("; {} sources", table.sources.count());
+        }
         let epoch = data::batches(rows, batch);
         let remainder = rows % batch;
-        if iterations < epoch {
+        if let Some(unused) = epochs.unused_rows() {
+            text += &format!("; {} of the edited epoch remained", count(unused, "row"));
+            if self.setup.reads_in_order(data) && unused % batch > 0 {
+                text += &format!(", and it leaves out {}, too few for a batch", unused % batch);
+            }
+        } else if iterations < epoch {
             text += &format!("; an epoch would take {epoch}");
         } else if epoch > 0 && remainder > 0 && (used < rows || !is_upper_bound) {
             text += &format!("; an epoch leaves out {}, too few for a batch", count(remainder, "row"));
@@ -153,34 +195,7 @@ impl Schedule<'_> {
         format!("{used} of {given} of `{}`", self.setup.graph.data[data.0 as usize].name)
     }
 
-    fn is_chosen_at_run_time(&self, load @ (_, axis, filter): Load) -> bool {
-        filter.is_some() || self.setup.graph.priority(axis).is_some() || self.rounds(load) > 1
-    }
-
     fn rounds(&self, (_, axis, _): Load) -> usize {
         self.setup.graph.refill.filter(|refill| refill.rows == axis).map_or(1, |refill| refill.rounds)
     }
-}
-
-/// The number of distinct rows in the first `iterations` batches.
-fn distinct_rows(order: Order, rows: usize, batch: usize, iterations: usize) -> usize {
-    let per_epoch = data::batches(rows, batch);
-    let seed = match order {
-        _ if per_epoch == 0 => return rows,
-        Order::Seeded(seed) if iterations > per_epoch => seed,
-        _ => return iterations.min(per_epoch) * batch,
-    };
-
-    // Later epochs are shuffled anew, and soon reach the rows that the first has left out.
-    let mut unused = BTreeSet::from_iter(data::permutation(&[seed, 0], rows).split_off(per_epoch * batch));
-    for epoch in 1..iterations.div_ceil(per_epoch) {
-        if unused.is_empty() {
-            break;
-        }
-        let batches = per_epoch.min(iterations - epoch * per_epoch);
-        for row in &data::permutation(&[seed, epoch as u64], rows)[..batches * batch] {
-            unused.remove(row);
-        }
-    }
-    rows - unused.len()
 }

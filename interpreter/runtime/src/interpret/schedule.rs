@@ -10,11 +10,11 @@ use std::sync::Arc;
 use rlhf_comm::Group;
 use rlhf_data::Table;
 use rlhf_graph::diag::Code;
-use rlhf_graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, Op, RowOrder, Scope, State, StateId, TextOp};
+use rlhf_graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, Scope, State, StateId};
 use tch::Tensor;
 
+use super::row_filter::counts_tokens;
 use super::row_usage::RowUsage;
-use crate::data::{self, Order};
 use crate::expr;
 use crate::expr::{Env, RandomKey, TokenCounts};
 use crate::fault::{Fault, Result};
@@ -66,7 +66,7 @@ impl<'a> Schedule<'a> {
 
         // Fail early if a dataset is too small.
         for (data, axis, _) in setup.graph.loads(Scope::Step).filter(|(data, ..)| setup.graph.pool(*data).is_none()) {
-            schedule.batch_at(data, axis, 0)?;
+            schedule.check_size(data, axis)?;
         }
         Ok(schedule)
     }
@@ -78,6 +78,7 @@ impl<'a> Schedule<'a> {
 
     /// Moves to a stored position, after the rows of some datasets have `changed`.
     pub fn resume(&mut self, mut position: Position, changed: &[DataId]) -> Result<()> {
+        self.move_row_states(&mut position)?;
         self.position = position.clone();
         for load in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| changed.contains(data)) {
             self.redraw_queue(load, &mut position)?;
@@ -256,38 +257,45 @@ impl<'a> Schedule<'a> {
                     graph.most(axis).unwrap_or(1),
                 )
             }
-            (Some(filter), None) => self.filtered_batch((data, axis, filter), iteration, *cursor)?,
-            (None, None) => (self.batch_at(data, axis, *cursor)?, graph.most(axis).unwrap_or(1)),
+            (_, None) => match (self.setup.epochs[&data].batch_at(*cursor), filter) {
+                (Some(batch), _) => batch,
+                (None, Some(filter)) => self.filtered_batch((data, axis, filter), iteration, *cursor)?,
+                (None, None) => return Err(Fault::internal("a dataset without a filter has no batch")),
+            },
         };
         *cursor += rows_read;
         Ok(rows)
     }
 
-    /// The rows of an evaluation: all of its dataset, or the first `n` of `[B: n]`.
-    pub fn eval_rows(&self, eval: usize) -> BatchRows {
+    /// The rows of an evaluation: all of its dataset, the first `n` of `[B: n]`, or a sample; each once per `eval_samples`.
+    pub fn eval_rows(&self, index: usize) -> BatchRows {
         let graph = self.setup.graph;
+        let eval = &graph.evals[index];
         let rows = |data: DataId, axis| {
-            (0..self.setup.tables[data.0 as usize].rows()).take(graph.most(axis).unwrap_or(usize::MAX)).collect()
+            let table = &self.setup.tables[data.0 as usize];
+            let count = graph.most(axis).map_or(table.rows(), |size| table.rows().min(size / eval.copies()));
+            let chosen = if eval.draws_rows && !graph.data[data.0 as usize].options.predates_identities {
+                table.sources.sample(&table.digests, count)
+            } else {
+                (0..count).collect()
+            };
+            chosen.into_iter().flat_map(|row| std::iter::repeat_n(row, eval.copies())).collect()
         };
-        graph.loads(Scope::Eval(eval as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
+        graph.loads(Scope::Eval(index as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
     }
 
-    /// The batch that begins at `cursor`, for a dataset without `where`, `by` or `weight`.
-    fn batch_at(&self, data: DataId, axis: AxisId, cursor: usize) -> Result<Vec<usize>> {
+    /// D314 if a dataset is smaller than a batch. With `epochs:` its rows are repeated, and the check has warned of that.
+    fn check_size(&self, data: DataId, axis: AxisId) -> Result<()> {
         let graph = self.setup.graph;
         let rows = self.setup.tables[data.0 as usize].rows();
         let batch = graph.most(axis).unwrap_or(1);
-        let batches_read = cursor / batch;
-        let per_epoch = data::batches(rows, batch).max(1);
-        let epoch = (batches_read / per_epoch) as u64;
-
-        if rows < batch && matches!(graph.schedule, rlhf_graph::Schedule::Epochs(_)) {
-            // The check has warned of these repeats.
-            let epoch_rows = data::batch_rows(self.order(data), epoch, rows, rows, 0)?;
-            return Ok(epoch_rows.into_iter().cycle().take(batch).collect());
+        if rows >= batch || matches!(graph.schedule, rlhf_graph::Schedule::Epochs(_)) {
+            return Ok(());
         }
-        data::batch_rows(self.order(data), epoch, rows, batch, batches_read % per_epoch)
-            .map_err(|f| f.at(graph.data[data.0 as usize].path_span))
+
+        let fault =
+            Fault::code(Code::TooFewRows, format!("{} cannot fill one batch of {batch}", rlhf_data::count(rows)));
+        Err(fault.help(format!("a batch of at most {rows}, or more rows")).at(graph.data[data.0 as usize].path_span))
     }
 
     /// A batch of the next rows that meet a condition, and how many were read for it.
@@ -298,19 +306,17 @@ impl<'a> Schedule<'a> {
         cursor: usize,
     ) -> Result<(Vec<usize>, usize)> {
         let graph = self.setup.graph;
-        let row_count = self.setup.tables[data.0 as usize].rows();
         let batch = graph.most(axis).unwrap_or(1);
         let mut taken = vec![];
         let mut read = 0;
 
         // Tokenizing and reading images are slow, so few rows beyond the batch are tried.
-        let counts_tokens =
-            expr::subexpressions(graph, filter).into_iter().any(|e| graph.expr(e).op == Op::OnText(TextOp::Tokens));
-        let block_rows = if counts_tokens || self.setup.tables[data.0 as usize].has_images() { batch } else { BLOCK };
+        let is_slow = counts_tokens(graph, filter) || self.setup.tables[data.0 as usize].has_images();
+        let block_rows = if is_slow { batch } else { BLOCK };
 
         // The rest of this epoch and the whole next one cover every row.
-        for (epoch, first) in [(cursor / row_count, cursor % row_count), (cursor / row_count + 1, 0)] {
-            let epoch_rows = data::batch_rows(self.order(data), epoch as u64, row_count, row_count, 0)?;
+        for _ in 0..2 {
+            let (epoch_rows, first) = self.setup.epochs[&data].at(cursor + read);
             for block in epoch_rows[first..].chunks(block_rows) {
                 let frame = self.frame_over(iteration, axis, block.to_vec())?;
                 let already_taken: BTreeSet<usize> = taken.iter().copied().collect();
@@ -362,16 +368,6 @@ impl<'a> Schedule<'a> {
         }
         Ok(taken.into_iter().cycle().take(batch).collect())
     }
-
-    /// The order of a dataset's rows. Each dataset of the step has its own.
-    pub(super) fn order(&self, data: DataId) -> Order {
-        let loads = self.setup.graph.loads(Scope::Step);
-        let earlier = loads.take_while(|(loaded, ..)| *loaded != data).count();
-        match self.setup.graph.order {
-            RowOrder::Shuffled => Order::Seeded(self.setup.job.seed ^ (earlier as u64) << 48),
-            RowOrder::Data => Order::Data,
-        }
-    }
 }
 
 /// The initial values of the states. A per-row state has an element for every row of its dataset.
@@ -387,7 +383,7 @@ fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
 }
 
 /// Averages the `written` (row, number) pairs by key, and sets every row with such a key to that mean.
-fn set_by_key(per_row: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
+pub(super) fn set_by_key(per_row: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
     let mut means: HashMap<u64, (f64, f64)> = HashMap::new();
     for (row, number) in written {
         let (count, mean) = means.entry(keys[row]).or_default();

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use rlhf_data::RowReview;
 use rlhf_graph::{ExprRef, ModelId, NodeId, NodeKind};
 use rlhf_plan::job::Job;
 use rlhf_plan::program::RankProgram;
@@ -14,6 +15,7 @@ use super::Rank;
 use super::constant_rewards::ConstantRewards;
 use super::gpu_usage::GpuUsage;
 use super::ledger::Ledger;
+use super::row_preparation::read_tables;
 use super::schedule::Schedule;
 use super::truncation::TruncationCounts;
 use crate::expr::values_read;
@@ -46,10 +48,10 @@ impl<'a> Rank<'a> {
 
         let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
         let mut template_time = job.template_time;
-        if world.size() > 1 {
-            let ranks = world.group(&Vec::from_iter(0..world.size()))?;
-            agreement::check_same_job(job, &resumed, &*ranks, &meeting.hosts)?;
-            template_time = agreement::template_time(job, &*ranks)?;
+        let all_ranks = (world.size() > 1).then(|| world.group(&Vec::from_iter(0..world.size()))).transpose()?;
+        if let Some(ranks) = all_ranks.as_deref() {
+            agreement::check_same_job(job, &resumed, ranks, &meeting.hosts)?;
+            template_time = agreement::template_time(job, ranks)?;
         }
         doctor::choose_kernels(job, &meeting)?;
         let writers = Arc::new(Writers::connect(job, &*world)?);
@@ -72,7 +74,14 @@ impl<'a> Rank<'a> {
             rlhf_workers::process::gpu::share_with_children(ordinal, tch::Cuda::device_count() as usize);
         }
         let mut rewards = StartingRewards::new(job, world.rank());
-        let setup = &*slot.insert(Setup::load(job, program, world.size(), device, template_time)?);
+
+        let mut review = (world.rank() == 0).then(|| RowReview::new(&job.graph));
+        let tables = read_tables(job, &resumed, review.as_mut())?;
+        let mut setup = Setup::load(job, program, world.size(), device, template_time, tables)?;
+        // Fake peers would do none of the work.
+        setup.prepare_rows(&resumed, all_ranks.filter(|_| job.only_rank.is_none()).as_deref())?;
+        review.map_or(Ok(()), |review| setup.review_rows(review))?;
+        let setup = &*slot.insert(setup);
         let environments = Environments::start(job, setup.rank)?;
 
         let is_reporter = setup.rank == job.only_rank.unwrap_or(0);

@@ -10,7 +10,7 @@ use super::{Rank, scored_thoughts, stripped_tokens};
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::{Topic, pack_json, unpack_json};
-use crate::save::{run_lengths, sample_lines};
+use crate::save::{rewards_by_source, run_lengths, sample_lines};
 
 /// The contents of the logs for one iteration.
 #[derive(Serialize, Deserialize)]
@@ -42,7 +42,7 @@ impl Rank<'_> {
 
         let summary = Summary {
             samples: sample_lines(setup, frame)?,
-            report: frame.report(),
+            report: Report { sources: rewards_by_source(setup, frame)?, ..frame.report() },
             lengths: run_lengths(setup, frame),
         };
         if setup.rank == reporter && reporter > 0 {

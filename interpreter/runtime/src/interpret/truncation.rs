@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{AxisSize, Const, Graph, Node, NodeKind, RolloutId, Scope};
+use rlhf_graph::{AxisSize, Const, Graph, Node, NodeKind, Param, RolloutId, Scope};
 
 use crate::fault::Fault;
 use crate::frame::Frame;
@@ -70,10 +70,18 @@ impl Window {
             node.name
         );
         let larger = 4 * limit;
-        let setting = limit_param(graph, limit).map_or(format!("..{larger}"), |name| format!("{name}={larger}"));
+        let param = limit_param(graph, limit);
+        let setting = param.map_or(format!("..{larger}"), |param| format!("{}={larger}", param.name));
         let help =
             format!("raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some");
-        Fault::code(Code::ResponsesTruncated, message).help(help).at(node.span)
+
+        let warning = Fault::code(Code::ResponsesTruncated, message).help(help);
+        match param {
+            // The driver shows the user's argument in place of a shipped declaration.
+            Some(param) if param.overridden => warning.at(param.span),
+            Some(param) if param.span.file != node.span.file => warning,
+            _ => warning.at(node.span),
+        }
     }
 }
 
@@ -89,10 +97,10 @@ fn open_ended_rollout(graph: &Graph, node: &Node) -> Option<(RolloutId, usize)> 
 }
 
 /// The param that sets a limit. Params are folded into the graph, so it is recognised by its value and its name.
-fn limit_param(graph: &Graph, limit: usize) -> Option<&str> {
-    let params = graph.params.iter().filter(|param| param.value == Const::Int(limit as i64));
-    params.map(|param| param.name.as_str()).find(|name| {
-        let has = |word: &str| name.contains(word);
+fn limit_param(graph: &Graph, limit: usize) -> Option<&Param> {
+    let mut params = graph.params.iter().filter(|param| param.value == Const::Int(limit as i64));
+    params.find(|param| {
+        let has = |word: &str| param.name.contains(word);
         (has("limit") || has("tokens") || has("len")) && !has("prompt") && !has("image")
     })
 }

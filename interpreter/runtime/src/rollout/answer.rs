@@ -216,7 +216,7 @@ fn trains_every_token(call: RolloutCall) -> bool {
 fn unmasked_message(response: &Conversation) -> Option<Diagnostic> {
     let kind = response.messages.iter().find_map(|message| match message.role() {
         PLAIN_TEXT => None,
-        "assistant" => (!message.is_trained()).then(|| "`weight: 0`".to_string()),
+        "assistant" => (!message.is_trained()).then(|| "`weight: 0` or `loss: false`".to_string()),
         role => Some(format!("the role `{role}`")),
     })?;
     let message = format!("the response has a message with {kind}, and the loss covers that turn too");

@@ -9,7 +9,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope, ValueId};
+use rlhf_graph::{
+    AxisId, DataId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope, ValueId,
+};
 use rlhf_kernels::philox::{self, Stream};
 use rlhf_plan::job::FAILED;
 use rlhf_plan::needs::scored_rollout;
@@ -169,7 +171,10 @@ impl<'a> Rewards<'a> {
         let target = scored_responses(graph, args, axes, shapes);
         let mut info = RewardInfo::of(name(graph, id), logs, target, scored.worst);
         if node.scope != Scope::Step {
-            let row_of = |call: &usize| rows.get(called[*call] * rows.len() / count).copied();
+            let positions =
+                axes.first().filter(|_| !rows.is_empty()).map(|axis| shapes.positions(*axis, graph.origin(*axis)));
+            let positions = positions.transpose()?.unwrap_or_default();
+            let row_of = |call: &usize| positions.get(called[*call] * positions.len() / count).copied();
             info = info.with_failed_rows(scored.failed_calls.iter().filter_map(row_of).collect());
         }
         Ok((scored, info))
@@ -378,7 +383,7 @@ impl<'a> Rewards<'a> {
             Scope::Eval(_) => iteration,
         };
         let (table, batch) = step_load(self.setup.graph).unwrap_or_default();
-        let rows = self.setup.tables.get(table).map_or(1, |table| table.rows().max(1));
+        let rows = self.setup.epochs.get(&DataId(table as u32)).map_or(1, |epochs| epochs.kept_rows().max(1));
         TrainerState {
             epoch: (done * batch) as f64 / rows as f64,
             global_step: done,

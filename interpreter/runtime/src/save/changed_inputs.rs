@@ -50,10 +50,13 @@ impl Saver<'_> {
             let data = &graph.data[id.0 as usize];
             let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
             let message = format!("`{}`{images} has changed since the run read it", data.path);
-            let message = message + if data.options.trl.is_some() { ", or this version reads more of it" } else { "" };
-            self.setup.warn(Fault::new(message).at(data.path_span).help(
-                "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",
-            ));
+            let message = message
+                + if data.options.trl.is_some() && data.options.predates_identities {
+                    ", or this version reads more of it"
+                } else {
+                    ""
+                };
+            self.setup.warn(Fault::new(message).at(data.path_span).help(self.effect_of_edit(id)));
         }
 
         let scripts = UserCode::checksums(&graph.rewards, self.setup.job.base.as_ref());
@@ -81,5 +84,24 @@ impl Saver<'_> {
             self.setup.warn(fault.help("the run resumes with the weights as they are now"));
         }
         Ok(())
+    }
+
+    /// The help of the warning about a changed dataset.
+    fn effect_of_edit(&self, data: DataId) -> String {
+        let effect = match self.setup.moved_rows.get(&data) {
+            Some(moved) => {
+                let remaining = moved.iter().flatten().count();
+                let added = self.setup.tables[data.0 as usize].rows() - remaining;
+                format!(
+                    "{} removed and {added} added; the others keep their state, and whether this epoch has used them",
+                    moved.len() - remaining
+                )
+            }
+            None if self.setup.epochs.contains_key(&data) => {
+                "an earlier version saved only their positions, so this epoch may repeat some and miss others".into()
+            }
+            None => "a gain counts the prompts that both evaluations have".into(),
+        };
+        format!("the run resumes with the rows as they are now: {effect}")
     }
 }

@@ -17,6 +17,7 @@ use tch::{Device, Kind, Tensor};
 use super::export;
 use super::export::Export;
 use super::resume_state::{RankState, ResumeState};
+use super::stored_rows::RowRecords;
 use crate::fault::{Fault, Result};
 use crate::model::io::state_shard::{WrittenShard, index_shards, write_shard};
 use crate::model::{ADAPTERS, AdapterBase, AdapterMap, LazyTensor, Rectangle};
@@ -45,6 +46,7 @@ pub struct ResumeFiles {
     /// The contents of `state.json`, with the updates of the models that this rank trains.
     pub state_json: ResumeState,
     pub job: Job,
+    pub rows: RowRecords,
     pub save_id: String,
     /// The number of parts that are of models. The parts after them are responses and pools.
     pub model_parts: usize,
@@ -244,6 +246,7 @@ impl Directory {
                 index_shards(&mut index, shards)?;
                 index.write(JOB, &format!("{:#}", secrets::sealed_json(&state.job).map_err(std::io::Error::from)?))?;
                 index.write(STATE, &format!("{:#}", serde_json::json!(state_json)))?;
+                state.rows.write(&mut index)?;
                 Ok(index.finish()?)
             }
             DirectoryKind::Model(export) => export.write_description(dir),

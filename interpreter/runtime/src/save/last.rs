@@ -115,7 +115,7 @@ impl Saver<'_> {
             let is_saved = verdict.models.contains(&model.0) || self.saved_models == Some(iteration);
             // A run that was told to stop leaves without reading its source again.
             if is_saved && unsaved.is_empty() && verdict.failure.is_none() && !verdict.is_stopped {
-                self.warn_of_narrowing(training.copies, model, copy);
+                self.advise_export(training.copies, model, copy);
             }
         }
         Ok(failures.into_iter().next().map_or(Ok(()), Err))

@@ -41,6 +41,9 @@ pub struct Sample<'a> {
     pub call: &'a str,
     /// The row of the dataset, from 0.
     pub row: usize,
+    /// The row's source, if its dataset has several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<&'a str>,
     /// The response's index among those of its row.
     pub sample: usize,
     /// The prompt: text, or messages.

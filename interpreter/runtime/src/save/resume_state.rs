@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 
 use rlhf_base::save_index::SaveIndex;
-use rlhf_data::Table;
+use rlhf_data::{Split, Table};
 use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, Scope, StateId};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
@@ -29,7 +29,7 @@ use crate::setup::step_load;
 use crate::value::{Data, Value};
 
 /// The version of the format. Increase it when an older reader would misread a new state.
-const FORMAT_VERSION: u32 = 6;
+const FORMAT_VERSION: u32 = 7;
 
 /// The contents of `state.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -39,10 +39,15 @@ pub struct ResumeState {
     pub iteration: usize,
     /// Whether its evaluations have run.
     pub evaluated: bool,
+    /// The iterations of the whole run. Since format 7.
+    scheduled: Option<usize>,
     #[serde(flatten)]
     pub of_ranks: RankState,
     /// Checksums of the datasets, in the order of the program.
     pub data: Vec<u32>,
+    /// The border of a held-out share. Since format 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub split: Option<Split>,
     /// Checksums of the Python files of rewards and environments, by the names of these. Since format 5 the manifest has them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scripts: BTreeMap<String, u32>,
@@ -157,6 +162,12 @@ impl ResumeState {
         Ok(state)
     }
 
+    /// The cursor of a dataset before the batches that were read ahead.
+    pub fn cursor_before_queue(&self, dataset: &str) -> usize {
+        let cursor = self.cursors.get(dataset).copied().unwrap_or(0);
+        self.queues.get(dataset).map_or(cursor, |queue| QueuedBatch::rewind(queue, cursor))
+    }
+
     /// Whether a run that resumed from here can save its state after an iteration. Format 1 has late adapters merged, so they
     /// cannot be saved again before they are synced with the trained ones.
     pub fn can_save_state_at(&self, iteration: usize) -> bool {
@@ -200,10 +211,12 @@ impl Saver<'_> {
             format_version: FORMAT_VERSION,
             iteration,
             evaluated: self.is_evaluated(iteration),
+            scheduled: Some(self.setup.scheduled),
             of_ranks,
             cursors: position.cursors.clone(),
             queues: position.queues.clone(),
             data: self.setup.tables.iter().map(Table::checksum).collect(),
+            split: self.setup.tables.iter().find_map(|table| table.split.clone()),
             scripts: BTreeMap::new(),
             weights: self.weights.clone(),
             states: states.collect::<Result<_>>()?,
@@ -234,12 +247,15 @@ impl Saver<'_> {
         let graph = self.setup.graph;
         for (i, state) in graph.states.iter().enumerate() {
             let text = self.resumed.states.get(&state.name);
-            let rows = state.per.map(|data| self.setup.tables[data.0 as usize].rows() as i64);
+            let former_rows = |data: DataId| {
+                self.setup.moved_rows.get(&data).map_or(self.setup.tables[data.0 as usize].rows(), Vec::len)
+            };
+            let rows = state.per.map(|data| former_rows(data) as i64);
             let value = text.and_then(|text| state_from_text(text, rows.as_slice()));
             let value = value.ok_or_else(|| match rows {
                 Some(rows) => Fault::new(format!("`{}` was not stored for {rows} rows", state.name))
                     .at(state.span)
-                    .help("per-row state can only resume with the rows that the run began with"),
+                    .help("an earlier version saved it by position; resume once with the former rows, and edit them after that"),
                 None => self.missing_state(&state.name),
             })?;
             states.insert(StateId(i as u32), value);

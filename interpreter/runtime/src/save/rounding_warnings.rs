@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use rlhf_graph::{Init, ModelId};
+use rlhf_plan::job::Event;
 use rlhf_plan::program::CopyId;
 
 use super::Saver;
+use crate::events;
 use crate::fault::{Fault, guarded};
 use crate::model::{Checkpoint, Dtype};
 use crate::ranks::WeightCopies;
@@ -32,8 +34,8 @@ impl Saver<'_> {
         self.setup.warn_once_on_rank(key, Fault::new(message).at(declared.span).help(help));
     }
 
-    /// Warns if other tools would lose much of a saved f32 model's change by loading it in bf16.
-    pub(super) fn warn_of_narrowing(&self, copies: &WeightCopies, id: ModelId, copy: CopyId) {
+    /// Advises an export if other tools would lose much of a saved f32 model's change by loading it in bf16.
+    pub(super) fn advise_export(&self, copies: &WeightCopies, id: ModelId, copy: CopyId) {
         let setup = self.setup;
         let has_source = setup.graph.model(origin(setup.graph, id)).init == Init::Checkpoint;
         let measures = setup.rank == setup.program.copy(copy).mesh.first && setup.job.only_rank.is_none();
@@ -49,12 +51,7 @@ impl Saver<'_> {
         };
 
         let name = &setup.graph.model(id).name;
-        let percent = 100.0 * lost;
-        let message = format!(
-            "`{name}` is saved in f32: other tools that load it in bf16 round away {percent:.0} % of its change"
-        );
-        let saved = Path::new(&setup.job.out).join(name);
-        let help = format!("`rlhf export {} DIR` writes a bf16 copy that keeps it", saved.display());
-        setup.warn_once_on_rank(format!("narrowing {name}"), Fault::new(message).help(help));
+        let path = Path::new(&setup.job.out).join(name).display().to_string();
+        events::emit(Event::LossInBf16 { path, share: lost });
     }
 }

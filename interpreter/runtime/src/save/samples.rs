@@ -3,6 +3,8 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
+use indexmap::IndexMap;
+use rlhf_data::Table;
 use rlhf_graph::{ExprRef, Member, Node, NodeKind, Scope};
 use rlhf_image::{ImageId, data_uri, reference, tokens};
 use rlhf_plan::needs;
@@ -42,6 +44,26 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     Ok(lines.into_iter().map(|(_, line)| line).collect())
 }
 
+/// The metric `reward` of each source in the batch: the mean over the step's first call that has rewards.
+pub fn rewards_by_source(setup: &Setup, frame: &Frame) -> Result<IndexMap<String, IndexMap<String, f64>>> {
+    let mut rewards = BTreeMap::<&str, Vec<f64>>::new();
+    let has_sources = setup.tables.iter().any(|table| table.sources.count() > 1);
+    for id in setup.graph.order(Scope::Step) {
+        if has_sources
+            && rewards.is_empty()
+            && let Some(call) = CallSamples::of(setup, frame, setup.graph.dag.node(id))?
+        {
+            let scored = call.rewards.iter().enumerate().filter(|(_, reward)| reward.is_finite());
+            for (source, reward) in scored.filter_map(|(index, reward)| Some((call.source(index)?, *reward))) {
+                rewards.entry(source).or_default().push(reward);
+            }
+        }
+    }
+
+    let mean = |rewards: Vec<f64>| [("reward".into(), rewards.iter().sum::<f64>() / rewards.len() as f64)].into();
+    Ok(rewards.into_iter().map(|(source, rewards)| (source.into(), mean(rewards))).collect())
+}
+
 /// The responses of a `generate` or `answer` call, with their rows and rewards.
 pub(super) struct CallSamples<'a> {
     setup: &'a Setup<'a>,
@@ -51,6 +73,7 @@ pub(super) struct CallSamples<'a> {
     pub rollout: &'a Rollout,
     /// For each prompt, the dataset row that it comes from.
     rows: Vec<usize>,
+    table: Option<&'a Table>,
     /// The reward of each response; empty if the program has none.
     rewards: Vec<f64>,
 }
@@ -67,13 +90,27 @@ impl<'a> CallSamples<'a> {
 
         let rows = frame.prompt_rows(setup.graph, id)?;
         let rewards = reward.and_then(|value| frame.env.values.get(&value)).map_or(Ok(vec![]), Value::numbers)?;
-        Ok(Some(CallSamples { setup, frame, name: &node.name, prompt, rollout, rows, rewards }))
+        let table = setup.table_along(node.scope, setup.graph.rollout(id).rows);
+        Ok(Some(CallSamples { setup, frame, name: &node.name, prompt, rollout, rows, table, rewards }))
     }
 
     /// The dataset row that the response at `index` comes from.
     pub fn row(&self, index: usize) -> usize {
         let responses_per_prompt = self.rollout.infos.len() / self.rows.len().max(1);
         self.rows[index / responses_per_prompt]
+    }
+
+    /// The position of each response's row in the frame's batch, which may have a row several times.
+    pub fn batch_positions(&self) -> Result<Vec<usize>> {
+        let graph = self.setup.graph;
+        let axis = graph.rollout(self.rollout.id).rows;
+        let positions = self.frame.env.shapes.positions(axis, graph.origin(axis))?;
+        let responses_per_row = self.rollout.infos.len() / positions.len().max(1);
+        Ok(positions.into_iter().flat_map(|position| std::iter::repeat_n(position, responses_per_row)).collect())
+    }
+
+    fn source(&self, index: usize) -> Option<&'a str> {
+        self.table?.sources.of(self.row(index))
     }
 
     /// Formats the response at `index` as a line of JSON. This rank must hold the response.
@@ -95,6 +132,7 @@ impl<'a> CallSamples<'a> {
             iteration: frame.iteration,
             call: self.name,
             row: self.row(index),
+            source: self.source(index),
             sample: index % responses_per_row.max(1),
             prompt: match episode {
                 Some(_) => serde_json::json!(rollout.chat(index)),

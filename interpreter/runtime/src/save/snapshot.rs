@@ -16,6 +16,7 @@ use tch::{Device, Kind, Tensor};
 use super::contents::{Directory, DirectoryKind, PartInfo, ResumeFiles};
 use super::resume_state::{Position, response_vectors};
 use super::retention::Score;
+use super::stored_rows::RowRecords;
 use super::writers::{Save, Writers};
 use super::{Saver, base_folder};
 use crate::fault::Result;
@@ -226,10 +227,11 @@ impl Saver<'_> {
         let mut state_json = self.resume_state(snapshot.save.iteration, training, sampled_ahead)?;
         state_json.exported_models = exported_models;
         let job = Job { pass_tokens: self.micro_tokens, ..self.setup.job.clone() };
+        let rows = RowRecords::of(self.setup);
         let save_id = self.writers.next_save_id();
         snapshot.save.directories.push(Directory {
             name: String::from(if kind == StateKind::End { END_STATE } else { RESUME }),
-            content: DirectoryKind::State(Box::new(ResumeFiles { state_json, job, save_id, model_parts, logs })),
+            content: DirectoryKind::State(Box::new(ResumeFiles { state_json, job, rows, save_id, model_parts, logs })),
             holders: 0..self.setup.world_size,
             parts,
         });

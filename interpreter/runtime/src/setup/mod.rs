@@ -9,7 +9,7 @@ mod unused;
 
 use std::cell::RefCell;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ use std::sync::OnceLock;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files;
 use rlhf_data::Table;
-use rlhf_graph::{Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope};
+use rlhf_graph::{AxisId, DataId, Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Scope};
 use rlhf_image::ImageLayout;
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
@@ -25,9 +25,10 @@ use rlhf_plan::program::{CopyId, RankProgram};
 use rlhf_text::{TemplateOptions, Tokenizer};
 use tch::Device;
 
+use crate::data::Epochs;
+use crate::events;
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, Config, HeadKind};
-use crate::{data, events};
 pub use score_rule::{ScorePosition, ScoreRule};
 
 /// Everything that is fixed before the first iteration. Only shared references to it exist.
@@ -44,6 +45,12 @@ pub struct Setup<'a> {
     pub program: RankProgram,
     /// Datasets, in the graph's order.
     pub tables: Vec<Table>,
+    /// The epochs of each dataset of the step that is no pool.
+    pub epochs: BTreeMap<DataId, Epochs>,
+    /// For each of those that has changed since the resumed save: the new position of each former row.
+    pub moved_rows: BTreeMap<DataId, Vec<Option<u32>>>,
+    /// The names by which rewards take columns that the program does not declare.
+    pub reward_parameters: Vec<String>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
     pub scheduled: usize,
     /// The last iteration of this run; `--iterations` may make it less than `scheduled`.
@@ -61,24 +68,16 @@ pub struct Setup<'a> {
 }
 
 impl<'a> Setup<'a> {
-    /// Reads datasets, configurations and tokenizers, but no weights.
+    /// Reads configurations and tokenizers, but no weights. [`Setup::prepare_rows`] completes it.
     pub fn load(
         job: &'a Job,
         program: RankProgram,
         world_size: usize,
         device: Device,
         template_time: Option<i64>,
+        tables: Vec<Table>,
     ) -> Result<Self> {
         let graph = &job.graph;
-        let load = |data| rlhf_data::load(data, Path::new(&job.base), Path::new(&job.out));
-        let tables: Vec<Table> = graph.data.iter().map(load).collect::<rlhf_base::Result<_>>()?;
-
-        // An epoch's incomplete last batch is dropped, unless it is the only one.
-        let scheduled = step_load(graph).map_or(0, |(table, batch)| match graph.schedule {
-            Schedule::Iterations(n) => n,
-            Schedule::Epochs(epochs) => epochs * data::batches(tables[table].rows(), batch).max(1),
-        });
-
         let configs = configs(job)?;
         Ok(Setup {
             scoring_tokens: OnceLock::new(),
@@ -89,8 +88,11 @@ impl<'a> Setup<'a> {
             device,
             program,
             tables,
-            scheduled,
-            last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
+            epochs: BTreeMap::new(),
+            moved_rows: BTreeMap::new(),
+            reward_parameters: rlhf_workers::reward::column_parameters(&graph.rewards, job.base.as_ref()),
+            scheduled: 0,
+            last: 0,
             tokenizers: tokenizers(job, &configs, template_time)?,
             continued_tokens: lora::continued_tokens(job)?,
             score_rules: score_rule::by_model(job, &configs)?,
@@ -125,6 +127,12 @@ impl<'a> Setup<'a> {
             _ => HeadKind::Language,
         };
         config
+    }
+
+    /// The dataset whose rows are along an axis.
+    pub fn table_along(&self, scope: Scope, axis: AxisId) -> Option<&Table> {
+        let (data, ..) = self.graph.loads(scope).find(|(_, rows, _)| *rows == self.graph.origin(axis))?;
+        self.tables.get(data.0 as usize)
     }
 
     /// Whether a model has a vision tower, and the run has images.
@@ -164,7 +172,7 @@ impl<'a> Setup<'a> {
 
     /// Whether an evaluation runs after an iteration. All of them do before the first one and after the last.
     pub fn is_due(&self, eval: usize, iteration: usize) -> bool {
-        iteration.is_multiple_of(self.graph.evals[eval].every) || iteration == self.last
+        iteration.is_multiple_of(self.graph.evals[eval].interval(self.scheduled)) || iteration == self.last
     }
 
     /// Whether any evaluation runs after an iteration.

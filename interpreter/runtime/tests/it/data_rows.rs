@@ -3,7 +3,7 @@
 use rlhf_data::load;
 use rlhf_lang::graph::{AxisId, Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
-use rlhf_runtime::data::{Order, batch_rows, batches, values};
+use rlhf_runtime::data::{Epochs, Order, RowFilter, batches, values};
 
 #[test]
 fn values_follow_the_row_order_of_the_batch() {
@@ -47,14 +47,17 @@ fn values_follow_the_row_order_of_the_batch() {
     assert!(values(&table, &[3], AxisId(0), &[0]).is_err());
 }
 
+fn batch_rows(order: Order, epoch: usize, rows: usize, batch: usize, index: usize) -> Vec<usize> {
+    let cursor = (epoch * batches(rows, batch) + index) * batch;
+    Epochs::new(order, rows, batch, RowFilter::None).batch_at(cursor).expect("there is no filter").0
+}
+
 #[test]
-fn batch_rows_shuffles_each_epoch_without_repeats() {
+fn batch_at_shuffles_each_epoch_without_repeats() {
     let rows = 103;
     let batch = 8;
     let epoch = |seed, epoch| -> Vec<usize> {
-        (0..batches(rows, batch))
-            .flat_map(|i| batch_rows(Order::Seeded(seed), epoch, rows, batch, i).unwrap())
-            .collect()
+        (0..batches(rows, batch)).flat_map(|i| batch_rows(Order::Seeded(seed), epoch, rows, batch, i)).collect()
     };
 
     let first = epoch(1, 0);
@@ -71,13 +74,13 @@ fn batch_rows_shuffles_each_epoch_without_repeats() {
 }
 
 #[test]
-fn batch_rows_shuffle_is_portable_and_uniform() {
-    assert_eq!(batch_rows(Order::Seeded(0), 0, 10, 10, 0).unwrap(), ORDER);
+fn batch_at_shuffle_is_portable_and_uniform() {
+    assert_eq!(batch_rows(Order::Seeded(0), 0, 10, 10, 0), ORDER);
 
     // Each row comes first about equally often.
     let mut times_first = [0; 10];
     for seed in 0..5000 {
-        times_first[batch_rows(Order::Seeded(seed), 0, 10, 1, 0).unwrap()[0]] += 1;
+        times_first[batch_rows(Order::Seeded(seed), 0, 10, 1, 0)[0]] += 1;
     }
     assert!(times_first.iter().all(|n| (400..600).contains(n)), "{times_first:?}");
 }
@@ -86,16 +89,8 @@ fn batch_rows_shuffle_is_portable_and_uniform() {
 const ORDER: [usize; 10] = [1, 7, 6, 2, 0, 9, 8, 4, 5, 3];
 
 #[test]
-fn batch_rows_rejects_fewer_rows_than_one_batch() {
-    let fault = batch_rows(Order::Seeded(0), 0, 100, 256, 0).unwrap_err();
-    assert_eq!(fault.diagnostic.code, "D314");
-    assert_eq!(fault.to_string(), "100 rows cannot fill one batch of 256");
-    assert!(batch_rows(Order::Seeded(0), 0, 100, 50, 2).is_err());
-}
-
-#[test]
-fn batch_rows_keeps_file_order_when_unshuffled() {
-    let rows = |epoch, index| batch_rows(Order::Data, epoch, 7, 3, index).unwrap();
+fn batch_at_keeps_file_order_when_unshuffled() {
+    let rows = |epoch, index| batch_rows(Order::Data, epoch, 7, 3, index);
     assert_eq!(rows(0, 0), [0, 1, 2]);
     assert_eq!(rows(1, 1), [3, 4, 5]);
 }

@@ -5,17 +5,19 @@
 
 mod row_means;
 mod shorten;
+mod statistics;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
 use rlhf_base::{disk, eval_rows, secrets, untrusted};
-use rlhf_graph::{AxisId, ExprRef, Graph, Op, Scope};
+use rlhf_graph::display::abridged;
+use rlhf_graph::{AxisId, DATA_SOURCE, DataId, Elem, ExprRef, Graph, NodeKind, Op, Scope};
 use rlhf_image::reference;
 use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::{BEST, LineStamp, SCORE};
-use rlhf_text::big_integers;
+use rlhf_text::{as_text, big_integers};
 use serde_json::Value as Json;
 
 use super::Saver;
@@ -25,6 +27,7 @@ use crate::fault::{Fault, Result};
 use crate::frame::Frame;
 use crate::setup::Setup;
 use crate::value::gather_json;
+pub use statistics::add_source_means;
 
 /// Rows of an evaluation that are stored with their metrics.
 const MAX_ROWS: usize = 100_000;
@@ -33,6 +36,9 @@ const MAX_RESPONSES: usize = 8_000;
 /// Bytes of those responses. Each gets [`MIN_RESPONSE_BYTES`], and a share of the rest in proportion to its tokens.
 const MAX_TEXT_BYTES: usize = 32_000_000;
 const MIN_RESPONSE_BYTES: usize = 1_000;
+/// Cells of a row that are stored beside its responses, and the characters of each.
+const MAX_COLUMNS: usize = 4;
+const MAX_CELL_CHARS: usize = 200;
 /// Bytes of all stored evaluations, above which older ones are removed.
 const MAX_FOLDER_BYTES: u64 = 256_000_000;
 
@@ -47,11 +53,17 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
 
     let mut stored = vec![];
     for (data, axis, _) in graph.loads(scope) {
-        // An evaluation reads the first rows of its dataset, so a row's number is also its position.
-        let count = if setup.rank == 0 { frame.env.shapes.length(axis)?.min(MAX_ROWS) } else { 0 };
-        let data = graph.data[data.0 as usize].name.clone();
-        let blank = EvalRow { iteration: frame.iteration, eval, data, ..EvalRow::default() };
-        let mut rows = Vec::from_iter((0..count).map(|row| EvalRow { row, ..blank.clone() }));
+        let table = &setup.tables[data.0 as usize];
+        let blank_row = |row: &usize| EvalRow {
+            iteration: frame.iteration,
+            eval,
+            data: graph.data[data.0 as usize].name.clone(),
+            row: *row,
+            row_id: Some(table.digests[*row] as u32),
+            source: table.sources.of(*row).map(String::from),
+            ..EvalRow::default()
+        };
+        let mut rows = Vec::from_iter(frame.rows[&axis].iter().filter(|_| setup.rank == 0).map(blank_row));
 
         for metric in &graph.evals[eval].metrics {
             let means = row_means::of(graph, metric.expr, axis, &mut frame.env).map_err(|f| f.at(metric.span))?;
@@ -65,8 +77,8 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
 
         let calls = calls_over(setup, frame, scope, axis)?;
         for metric in &graph.evals[eval].metrics {
-            let failed = failed_rows(graph, metric.expr, frame, &calls);
-            for row in rows.iter_mut().filter(|row| failed.contains(&row.row)) {
+            let failed = failed_rows(graph, metric.expr, frame, &calls)?;
+            for (_, row) in rows.iter_mut().enumerate().filter(|(position, _)| failed.contains(position)) {
                 row.failed.push(metric.name.clone());
             }
         }
@@ -75,12 +87,29 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
             let per_row = call.rollout.chats.len() / frame.env.shapes.length(axis)?.max(1);
             for (row, prompt) in rows.iter_mut().zip(call.rollout.chats.iter().step_by(per_row.max(1))) {
                 row.prompt_id = eval_rows::prompt_id(&reference::shown(&json_line(prompt)?));
+                row.problem_id = match graph.maker(call.rollout.id) {
+                    Some(NodeKind::Generate { with: None, .. }) => Some(row.prompt_id),
+                    Some(NodeKind::Generate { .. }) => row.row_id,
+                    _ => None,
+                };
             }
         }
         for (row, response) in gather_responses(&calls, frame)? {
             if let Some(row) = rows.get_mut(row) {
                 row.responses.push(response);
             }
+        }
+        add_columns(setup, scope, data, &mut rows)?;
+
+        statistics::count_prompts_once(&rows, &mut frame.metrics);
+        for warning in statistics::add_pass_at_k(graph.pass_at_k_metrics(eval), &mut rows, &mut frame.metrics) {
+            setup.warn_once(warning);
+        }
+        if rows.len() > MAX_ROWS {
+            let message = format!("the gain covers the first {MAX_ROWS} of {} evaluated rows and samples", rows.len());
+            setup.warn_once(
+                Fault::new(message).help("the metrics cover all; `held_rows=` draws fewer from every source"),
+            );
         }
         stored.extend(rows);
     }
@@ -117,8 +146,26 @@ pub(super) fn all_failed(rows: &[EvalRow], metric: &str) -> bool {
     measured.peek().is_some() && measured.all(|row| row.has_failed(metric))
 }
 
-/// The rows on which a metric reads `otherwise:`, of a reward or of the environment of one of the `calls`.
-fn failed_rows(graph: &Graph, metric: ExprRef, frame: &Frame, calls: &[CallSamples]) -> BTreeSet<usize> {
+/// Gives the rows with responses the cells that rewards take, and the declared ones that are neither prompts nor messages.
+fn add_columns(setup: &Setup, scope: Scope, data: DataId, rows: &mut [EvalRow]) -> Result<()> {
+    let in_prompt = rlhf_data::prompt_columns(setup.graph, scope, data);
+    let declared = &setup.graph.data[data.0 as usize].columns;
+    let is_shown = |name: &str| match declared.iter().find(|column| column.source == name) {
+        _ if name == DATA_SOURCE || in_prompt.contains(name) => false,
+        Some(column) => column.elem != Elem::Chat && !column.elem.is_image(),
+        None => rlhf_data::is_parameter(name, &setup.reward_parameters),
+    };
+
+    for row in rows.iter_mut().filter(|row| !row.responses.is_empty()) {
+        let cells = setup.tables[data.0 as usize].cells(row.row)?.into_iter().filter(|(name, _)| is_shown(name));
+        let texts = cells.filter_map(|(name, cell)| Some((name, secrets::mask(&as_text::text(&cell)?))));
+        row.columns = texts.take(MAX_COLUMNS).map(|(name, text)| (name, abridged(&text, MAX_CELL_CHARS))).collect();
+    }
+    Ok(())
+}
+
+/// The positions of the rows on which a metric reads `otherwise:`, of a reward or of the environment of one of the `calls`.
+fn failed_rows(graph: &Graph, metric: ExprRef, frame: &Frame, calls: &[CallSamples]) -> Result<BTreeSet<usize>> {
     let mut failed = BTreeSet::new();
     for part in graph.unfolded(metric) {
         let Op::Value(value) = graph.expr(part).op else { continue };
@@ -131,15 +178,16 @@ fn failed_rows(graph: &Graph, metric: ExprRef, frame: &Frame, calls: &[CallSampl
         {
             // An episode may finish after a tool's failure.
             let ended = call.rollout.infos.iter().enumerate().filter(|(_, info)| info.has_failed && !info.finished);
-            failed.extend(ended.map(|(response, _)| call.row(response)));
+            let positions = call.batch_positions()?;
+            failed.extend(ended.map(|(response, _)| positions[response]));
         }
     }
-    failed
+    Ok(failed)
 }
 
 fn write(run: &Path, iteration: usize, rows: &[EvalRow]) -> io::Result<()> {
     let mut text = String::new();
-    for row in rows {
+    for row in rows.chunk_by(|a, b| a.eval == b.eval).flat_map(|of_eval| of_eval.iter().take(MAX_ROWS)) {
         // Rank 0 may know secrets that a response's holder does not.
         let line = serde_json::to_string(row)? + "\n";
         text += &big_integers::unwrap(&secrets::mask_known_in_json(&line));
@@ -163,17 +211,17 @@ fn calls_over<'a>(setup: &'a Setup<'a>, frame: &'a Frame, scope: Scope, axis: Ax
 /// A response of an evaluation. The order is that of the stored file.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ResponseKey {
-    row: usize,
+    position: usize,
     call: usize,
     response: usize,
 }
 
-/// The responses of the first rows, each with its row, on the first rank of the section. Collective.
+/// The responses of the first rows, each with its row's position, on the first rank of the section. Collective.
 fn gather_responses(calls: &[CallSamples], frame: &Frame) -> Result<Vec<(usize, Json)>> {
     let mut keys = vec![];
     for (call, samples) in calls.iter().enumerate() {
-        let responses = 0..samples.rollout.infos.len();
-        keys.extend(responses.map(|response| ResponseKey { row: samples.row(response), call, response }));
+        let positions = samples.batch_positions()?.into_iter().enumerate();
+        keys.extend(positions.map(|(response, position)| ResponseKey { position, call, response }));
     }
     keys.sort_unstable();
     keys.truncate(MAX_RESPONSES);
@@ -199,5 +247,5 @@ fn gather_responses(calls: &[CallSamples], frame: &Frame) -> Result<Vec<(usize, 
         responses = gather_json(section, responses, 0)?;
         responses.sort_by_key(|(index, _)| *index);
     }
-    Ok(responses.into_iter().map(|(index, response)| (keys[index].row, response)).collect())
+    Ok(responses.into_iter().map(|(index, response)| (keys[index].position, response)).collect())
 }

@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_graph::{AxisId, Binary, Elem, ExprRef, Graph, Op, Reduce, Unary};
+use rlhf_graph::{AxisId, Binary, Elem, ExprRef, Graph, Metric, Op, Reduce, Scope, Unary};
 use tch::{Kind, Tensor};
 
 use crate::expr::{self, Env};
@@ -31,6 +31,21 @@ pub fn of(graph: &Graph, metric: ExprRef, rows: AxisId, env: &mut Env) -> Result
 
     let mean = |(sum, weight): (f64, f64)| RowMean { value: Some(sum / weight).filter(|x| x.is_finite()), weight };
     Ok(sums.into_iter().zip(weights).map(mean).collect())
+}
+
+/// The evaluations' metrics in which a row's part reads a reduction over all rows, as a weight for its class does.
+pub fn coupled_metrics(graph: &Graph) -> Vec<&Metric> {
+    let mut coupled = vec![];
+    for (index, eval) in (0..).zip(&graph.evals) {
+        let is_rows = |axis: &AxisId| graph.loads(Scope::Eval(index)).any(|(_, rows, _)| rows == graph.origin(*axis));
+        let is_reduction =
+            |id: &ExprRef| matches!(&graph.expr(*id).op, Op::Reduce { axes, .. } if axes.iter().any(is_rows));
+        let reductions = |root| Vec::from_iter(graph.unfolded(root).into_iter().filter(is_reduction));
+        let is_coupled =
+            |metric: &&Metric| reductions(metric.expr).into_iter().any(|outer| reductions(outer).len() > 1);
+        coupled.extend(eval.metrics.iter().filter(is_coupled));
+    }
+    coupled
 }
 
 /// A scalar in terms of the rows. Each vector has one number per row.

@@ -1,0 +1,178 @@
+//! Prepares the rows of a run: reads, validates and splits them, applies the step's filter, and only then counts them.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rlhf_comm::Group;
+use rlhf_data::{Row, RowReview, SeenRows, Table};
+use rlhf_graph::diag::Code;
+use rlhf_graph::{DataId, RowOrder, Schedule, Scope};
+use rlhf_plan::job::{Event, Job};
+
+use super::row_filter::FixedConditions;
+use crate::data::{Epochs, Order, RowFilter};
+use crate::events;
+use crate::fault::{Fault, Result};
+use crate::save::{ResumeState, StoredRows};
+use crate::setup::Setup;
+
+/// Rows between two looks at the clock.
+const CLOCK_ROWS: usize = 256;
+/// A held-out share that is off by fewer rows is rounding.
+const MIN_SHARE_ERROR: f64 = 5.0;
+
+/// The status lines of a long preparation, after 5 seconds and then at growing intervals.
+pub(super) struct ProgressLines {
+    start: Instant,
+    next: Duration,
+}
+
+impl ProgressLines {
+    pub fn new() -> ProgressLines {
+        ProgressLines { start: Instant::now(), next: Duration::from_secs(5) }
+    }
+
+    pub fn update(&mut self, text: impl FnOnce() -> String) {
+        let elapsed = self.start.elapsed();
+        if elapsed >= self.next {
+            self.next = elapsed + elapsed.min(Duration::from_secs(60));
+            events::emit(Event::Note { text: format!("rows  {}", text()) });
+        }
+    }
+}
+
+/// Reads all datasets, and shows their rows to the `review`.
+pub(super) fn read_tables(job: &Job, resumed: &ResumeState, mut review: Option<&mut RowReview>) -> Result<Vec<Table>> {
+    let mut progress = ProgressLines::new();
+    let mut tables = vec![];
+    for (index, data) in job.graph.data.iter().enumerate() {
+        let mut rows: usize = 0;
+        let mut observe = |row: &Row| {
+            let Some(review) = &mut review else { return };
+            review.observe(index, row);
+            rows += 1;
+            if rows.is_multiple_of(CLOCK_ROWS) {
+                progress.update(|| format!("reading `{}`: {rows} so far", data.name));
+            }
+        };
+        tables.push(rlhf_data::load_observed(
+            data,
+            Path::new(&job.base),
+            Path::new(&job.out),
+            resumed.split.as_ref(),
+            &mut observe,
+        )?);
+    }
+    Ok(tables)
+}
+
+impl Setup<'_> {
+    /// Arranges the step's rows in epochs, and sets the length of the run. Collective over `ranks`, if there are several.
+    pub fn prepare_rows(&mut self, resumed: &ResumeState, ranks: Option<&dyn Group>) -> Result<()> {
+        let graph = self.graph;
+        let loads = graph.loads(Scope::Step).enumerate().filter(|(_, (data, ..))| graph.pool(*data).is_none());
+        for (position, (data, axis, condition)) in loads {
+            // Filtering all rows may take long, so it is done only where it sets the length.
+            let sets_length = position == 0
+                && matches!(graph.schedule, Schedule::Epochs(_))
+                && !graph.data[data.0 as usize].options.predates_identities;
+            let filter = match condition {
+                None => RowFilter::None,
+                Some(condition) if sets_length => FixedConditions::of(self, data, axis, condition).filter(ranks)?,
+                Some(_) => RowFilter::AtRunTime(vec![]),
+            };
+
+            let order = match graph.order {
+                RowOrder::Shuffled => Order::Seeded(self.job.seed ^ (position as u64) << 48),
+                RowOrder::Data => Order::Data,
+            };
+            let rows = self.tables[data.0 as usize].rows();
+            self.epochs.insert(data, Epochs::new(order, rows, graph.most(axis).unwrap_or(1), filter));
+        }
+        self.follow_edits(resumed)?;
+
+        self.scheduled = self.scheduled_iterations();
+        self.last = self.scheduled.min(self.job.iterations.unwrap_or(usize::MAX));
+        Ok(())
+    }
+
+    /// Whether the rows of each iteration follow from a dataset's epochs alone.
+    pub fn reads_in_order(&self, data: DataId) -> bool {
+        let graph = self.graph;
+        let is_filtered_later =
+            self.epochs.get(&data).is_none_or(|epochs| matches!(epochs.filter, RowFilter::AtRunTime(_)));
+        let is_refilled = |axis| graph.refill.is_some_and(|refill| refill.rows == axis && refill.rounds > 1);
+        let mut axes = graph.loads(Scope::Step).filter(|(loaded, ..)| *loaded == data).map(|(_, axis, _)| axis);
+        !is_filtered_later && axes.all(|axis| graph.priority(axis).is_none() && !is_refilled(axis))
+    }
+
+    fn scheduled_iterations(&self) -> usize {
+        let Some((data, ..)) = self.graph.loads(Scope::Step).next() else { return 0 };
+        match (self.graph.schedule, self.epochs.get(&data)) {
+            (Schedule::Epochs(count), Some(epochs)) if self.reads_in_order(data) => epochs.iterations(count),
+            // Here the cursor may be epochs ahead, so an edit never shortens the run below its epochs.
+            (Schedule::Epochs(count), Some(epochs)) => epochs.iterations(count).max(count * epochs.batches_per_epoch()),
+            (Schedule::Iterations(count) | Schedule::Epochs(count), _) => count,
+        }
+    }
+
+    /// Finds the rows of the resumed state in the datasets as they are now.
+    fn follow_edits(&mut self, resumed: &ResumeState) -> Result<()> {
+        let Some(stored) = StoredRows::open(self.job)? else { return Ok(()) };
+        for (data, axis, _) in self.graph.loads(Scope::Step) {
+            let Some(epochs) = self.epochs.get_mut(&data) else { continue };
+            let name = &self.graph.data[data.0 as usize].name;
+            let table = &self.tables[data.0 as usize];
+            epochs.edited = stored.edited_epoch(name)?;
+            if resumed.data.get(data.0 as usize).is_none_or(|checksum| table.has_checksum(*checksum)) {
+                continue;
+            }
+
+            let Some(digests) = stored.digests(name)? else { continue };
+            let moved = rlhf_data::matching_rows(&digests, &table.digests);
+            if digests != *table.digests && self.graph.priority(axis).is_none() {
+                epochs.follow_edit(&moved, resumed.iteration, resumed.cursor_before_queue(name));
+            }
+            self.moved_rows.insert(data, moved);
+        }
+        Ok(())
+    }
+
+    /// Shows the warnings about all rows, on rank 0.
+    pub fn review_rows(&self, review: RowReview) -> Result<()> {
+        let findings = |masks: &[Vec<bool>]| {
+            review.findings(&Vec::from_iter(masks.iter().map(|kept| SeenRows { is_complete: true, kept })))
+        };
+        let mask = |data| self.epochs.get(&DataId(data)).map_or(vec![], |epochs| epochs.filter.mask().to_vec());
+        let mut masks = Vec::from_iter((0..self.tables.len() as u32).map(mask));
+
+        // A filter that is not prepared may leave out just the rows in question.
+        if !findings(&masks).is_empty() {
+            for (data, axis, condition) in self.graph.loads(Scope::Step) {
+                let mask = &mut masks[data.0 as usize];
+                if let Some(condition) = condition.filter(|_| mask.is_empty()) {
+                    *mask = FixedConditions::of(self, data, axis, condition).without_lengths().evaluate(None)?;
+                }
+            }
+            findings(&masks).into_iter().for_each(|warning| self.warn(Box::new(warning).into()));
+        }
+        self.warn_of_distorted_share();
+        Ok(())
+    }
+
+    /// D314 if rows with equal prompts make the held-out share less than half or over twice the requested one.
+    fn warn_of_distorted_share(&self) {
+        for (data, table) in self.graph.data.iter().zip(&self.tables) {
+            let Some(part) = data.options.part.filter(|part| part.is_held_out()) else { continue };
+            let total = table.rows() + table.rows_on_other_side();
+            let expected = part.share() * total as f64;
+            let held_out = table.rows() as f64;
+
+            if (held_out - expected).abs() > held_out.min(expected).max(MIN_SHARE_ERROR) {
+                let message = format!("`{}={}` holds out {held_out} of {total} rows", data.name, part.share());
+                let help = "rows with the same prompt stay together; put the held-out rows into a file to choose them";
+                self.warn(Fault::code(Code::TooFewRows, message).help(help));
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The figures of an evaluation that follow from its rows: means by source, pass@k, and errors over distinct prompts.
+
+use indexmap::{IndexMap, IndexSet};
+use rlhf_graph::Metric;
+use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
+use rlhf_plan::job::{Report, STANDARD_ERROR};
+
+use super::row_means;
+use crate::fault::Fault;
+use crate::setup::Setup;
+
+type Metrics = IndexMap<String, Option<f64>>;
+
+/// The relative difference up to which two standard errors are the same figure.
+const ROUNDING: f64 = 1e-4;
+
+/// Reports each source's mean of every metric that rows have.
+pub fn add_source_means(setup: &Setup, rows: &[EvalRow], report: &mut Report) {
+    let mut by_source = IndexMap::<&str, Vec<&EvalRow>>::new();
+    for (source, row) in rows.iter().filter_map(|row| Some((row.source.as_deref()?, row))) {
+        by_source.entry(source).or_default().push(row);
+    }
+
+    let mut names = IndexSet::<&String>::from_iter(by_source.values().flatten().flat_map(|row| row.metrics.keys()));
+    for Metric { name, .. } in row_means::coupled_metrics(setup.graph) {
+        if names.shift_remove(name) {
+            let message =
+                format!("`{name}` is not reported by source, since each row's part depends on the other rows");
+            setup.warn_once(Fault::new(message).help("evaluate each source by itself"));
+        }
+    }
+
+    for (source, rows) in by_source {
+        let means = names.iter().filter_map(|name| Some((name.to_string(), mean(&rows, name)?)));
+        report.sources.insert(source.into(), means.collect());
+    }
+}
+
+/// Corrects a logged standard error that has counted the copies of a prompt as independent rows.
+///
+/// Its formula is inlined, so the metric that it belongs to is recognised by its value.
+pub(super) fn count_prompts_once(rows: &[EvalRow], metrics: &mut Metrics) {
+    let logged_errors = metrics.iter_mut().filter(|(name, error)| name.contains(STANDARD_ERROR) && **error > Some(0.0));
+    for (_, logged) in logged_errors {
+        let mut names = rows.iter().take(1).flat_map(|row| row.metrics.keys());
+        if let Some(deviations) = names.find_map(|name| deviations_of_prompts(rows, name, (*logged)?)) {
+            *logged = standard_error(&deviations);
+        }
+    }
+}
+
+/// Adds pass@k of these metrics where every problem of a source was sampled n times: for k = 2, 4, 8, … and n. The first
+/// sample of a problem holds its value. Returns a warning for each metric whose scores are not 0 or 1.
+pub(super) fn add_pass_at_k(mut names: Vec<&str>, rows: &mut [EvalRow], metrics: &mut Metrics) -> Vec<Fault> {
+    let mut copies = IndexMap::<_, Vec<usize>>::new();
+    for (position, row) in rows.iter().enumerate() {
+        copies.entry((row.problem_id.or(row.row_id), row.source.clone())).or_default().push(position);
+    }
+    let mut samples = IndexMap::<_, usize>::new();
+    for ((_, source), positions) in &copies {
+        samples.entry(source).and_modify(|fewest| *fewest = positions.len().min(*fewest)).or_insert(positions.len());
+    }
+    let Some(&most) = samples.values().max().filter(|most| **most > 1) else { return vec![] };
+
+    names.retain(|name| rows[0].metrics.contains_key(*name));
+    for name in &names {
+        for k in (2..=most).filter(|k| k.is_power_of_two() || samples.values().any(|n| n == k)) {
+            let derived = format!("{name}.pass@{k}");
+            for (_, positions) in copies.iter().filter(|((_, source), _)| samples[&source] >= k) {
+                let scores = Vec::from_iter(positions.iter().map(|position| rows[*position].value(name)));
+                let has_failed = positions.iter().all(|position| rows[*position].has_failed(name));
+                let first = &mut rows[positions[0]];
+                first.metrics.insert(derived.clone(), best_of(&scores, k));
+                first.failed.extend(has_failed.then(|| derived.clone()));
+            }
+            if samples.values().all(|n| *n >= k) {
+                metrics.insert(derived.clone(), mean(&Vec::from_iter(&*rows), &derived));
+            }
+        }
+    }
+
+    names.retain(|name| rows.iter().filter_map(|row| row.value(name)).any(|score| score != 0.0 && score != 1.0));
+    let warning = |name: &&str| {
+        Fault::new(format!("`{name}` is not always 0 or 1, so its pass@k is the expected best of k scores"))
+            .help("a `measure=` that returns true or false gives a pass rate")
+    };
+    names.iter().map(warning).collect()
+}
+
+/// The mean of the highest score over all subsets of `k` scores; `None` without any. For c ones among n zeros and
+/// ones it is 1 − C(n − c, k) / C(n, k), the unbiased pass@k of Chen et al. (2021, arXiv:2107.03374).
+fn best_of(scores: &[Option<f64>], k: usize) -> Option<f64> {
+    // An unscored response is an attempt that has not passed.
+    let lowest = scores.iter().flatten().copied().reduce(f64::min)?.min(0.0);
+    let mut scores = Vec::from_iter(scores.iter().map(|score| score.unwrap_or(lowest)));
+    scores.sort_by(f64::total_cmp);
+    let mut expected = *scores.last()?;
+
+    // The chance that a subset has only the lowest `size` scores is C(size, k) / C(n, k).
+    let mut chance = 1.0;
+    for size in (k..scores.len()).rev() {
+        chance *= 1.0 - k as f64 / (size + 1) as f64;
+        expected -= chance * (scores[size] - scores[size - 1]);
+    }
+    Some(expected)
+}
+
+/// Each prompt's part in the error of a metric, if some repeat and its error over rows is the `logged` one.
+fn deviations_of_prompts(rows: &[EvalRow], name: &str, logged: f64) -> Option<Vec<f64>> {
+    let (rows, values): (Vec<&EvalRow>, Vec<f64>) = rows.iter().filter_map(|row| Some((row, row.value(name)?))).unzip();
+    let mean = mean(&rows, name)?;
+    let deviations = Vec::from_iter(values.iter().map(|value| (value - mean) / rows.len() as f64));
+    let prompts = by_prompt(&rows);
+    if prompts.len() == rows.len() || (standard_error(&deviations)? - logged).abs() > ROUNDING * logged {
+        return None;
+    }
+
+    Some(prompts.iter().map(|copies| copies.iter().map(|at| deviations[*at]).sum()).collect())
+}
+
+/// The weighted mean of a metric over the rows that have a value.
+fn mean(rows: &[&EvalRow], name: &str) -> Option<f64> {
+    let valued = rows.iter().filter_map(|row| Some((row.value(name)?, row.weight(name))));
+    let total_weight: f64 = valued.clone().map(|(_, weight)| weight).sum();
+    (total_weight > 0.0).then(|| valued.map(|(value, weight)| value * weight).sum::<f64>() / total_weight)
+}
