@@ -154,7 +154,7 @@ struct Plot {
 
 impl Plot {
     fn of<'a>(series: impl IntoIterator<Item = &'a Series>, iterations: (f64, f64)) -> Plot {
-        let points = series.into_iter().flat_map(|s| s.steps.iter().chain(&s.evals));
+        let points = series.into_iter().flat_map(|s| s.steps.iter().chain(&s.evals).chain(&s.error_band));
         Plot::around(points, iterations)
     }
 
@@ -188,8 +188,7 @@ impl Plot {
 
             let class = colour(*variant);
             for band in [steps, evals].into_iter().filter(|band| band.low != band.high) {
-                let corners: Vec<String> = band.outline().map(|p| self.coordinates(*p)).collect();
-                areas += &format!("<polygon class=\"band {class}\" points=\"{}\"/>", corners.join(" "));
+                areas += &self.band(&class, band.outline());
             }
 
             let dotted = if steps.mean.len() < FEW { &steps.mean[..] } else { &[] };
@@ -203,13 +202,19 @@ impl Plot {
         areas + &lines
     }
 
+    fn band<'p>(&self, class: &str, outline: impl Iterator<Item = &'p (f64, f64)>) -> String {
+        let corners = Vec::from_iter(outline.map(|point| self.coordinates(*point))).join(" ");
+        if corners.is_empty() { corners } else { format!("<polygon class=\"band {class}\" points=\"{corners}\"/>") }
+    }
+
     fn curves(&self, series: &Series, marks: &[f64]) -> String {
         let steps = match series.steps.len() {
             0..FEW => self.trend(&series.steps),
             _ => self.line("raw", &extremes_per_bucket(&series.steps)) + &self.trend(&series.steps),
         };
         let marks: String = marks.iter().map(|x| format!("M{:.1} {}V0", self.x_position(*x), self.size.1)).collect();
-        format!("<path class=\"mark\" d=\"{marks}\"/>{steps}{}", self.evaluations(&series.evals))
+        let band = self.band("error", series.error_band.iter());
+        format!("<path class=\"mark\" d=\"{marks}\"/>{band}{steps}{}", self.evaluations(&series.evals))
     }
 
     fn x_position(&self, x: f64) -> f64 {
@@ -361,7 +366,7 @@ mod tests {
     #[test]
     fn figure_draws_a_constant_and_a_single_point() {
         for steps in [vec![(1.0, 3.0)], vec![(1.0, 0.0), (2.0, 0.0)]] {
-            let series = Series { name: "a<b".into(), steps, evals: vec![] };
+            let series = Series { name: "a<b".into(), steps, evals: vec![], error_band: vec![] };
             let text = figure(&series, (1.0, 1.0), &[], 13.0);
             assert!(text.contains("a&lt;b") && text.contains("class=\"dot\""), "{text}");
             assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");

@@ -45,13 +45,22 @@ pub struct Series {
     pub steps: Vec<(f64, f64)>,
     /// Iteration and value of evaluations.
     pub evals: Vec<(f64, f64)>,
+    /// The corners of the band of one standard error around the evaluations, if that is logged.
+    pub error_band: Vec<(f64, f64)>,
 }
 
 impl Series {
     /// Collects the values logged under `name`.
     pub fn logged(name: &str, steps: &[Report], evals: &[Report]) -> Series {
         let value = |r: &Report| r.metrics.get(name).copied().flatten();
-        Series { name: name.into(), steps: points(steps, value), evals: points(evals, value) }
+        let edge = |sign: f64| points(evals, |report| Some(value(report)? + sign * report.standard_error(name)?));
+        let error_band = edge(1.0).into_iter().chain(edge(-1.0).into_iter().rev()).collect();
+        Series { error_band, ..Series::of(name, steps, evals, value) }
+    }
+
+    /// Collects a `value` of each report.
+    pub fn of(name: &str, steps: &[Report], evals: &[Report], value: impl Fn(&Report) -> Option<f64>) -> Series {
+        Series { name: name.into(), steps: points(steps, &value), evals: points(evals, &value), error_band: vec![] }
     }
 
     /// The values of one phase; none if it has none.
@@ -59,12 +68,15 @@ impl Series {
         let mut part = self.clone();
         match phase {
             Phase::Evaluation => part.steps.clear(),
-            Phase::Training => part.evals.clear(),
+            Phase::Training => {
+                part.evals.clear();
+                part.error_band.clear();
+            }
         }
         (!part.is_empty()).then_some(part)
     }
 
-    fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.steps.is_empty() && self.evals.is_empty()
     }
 
@@ -142,7 +154,7 @@ pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
 
 /// A series of the iterations that the program does not log; none without values.
 fn derived(name: &str, run: &Run, value: fn(&Report) -> Option<f64>) -> Option<Series> {
-    let series = Series { name: name.into(), steps: points(&run.steps, value), evals: vec![] };
+    let series = Series::of(name, &run.steps, &[], value);
     (!series.is_empty()).then_some(series)
 }
 

@@ -30,7 +30,7 @@ pub fn curves_svg(run: &Run) -> Option<String> {
         note: series.summary().to_string(),
         plot: curve::panel(series, iterations, SMALL.plot(), LEFT),
     });
-    image(&run.name, SMALL, &panels.collect::<Vec<_>>(), "", &[])
+    image(&run.name, SMALL, &panels.collect::<Vec<_>>(), ".band{fill:#e07020;stroke:none;opacity:.17}", &[])
 }
 
 /// A panel per headline metric, with a line and a band over seeds per variant; none if nothing was logged.

@@ -22,10 +22,7 @@ const MARKS: usize = 40;
 /// beside the forecast.
 pub fn report_page(run: &Run) -> String {
     let runs = &[run];
-    let mut shown = metrics::first_screen(runs);
-    // If the page shows a held-out gain with its paired standard error, the standard error of a single evaluation is
-    // left out, since the two are easily confused.
-    shown.retain(|(_, name)| name != "standard_error" || run.held_out.gains.is_empty());
+    let shown = metrics::first_screen(runs);
 
     let body = [
         document::titled(&run.name, &run.title(), &status(run)),
@@ -33,6 +30,7 @@ pub fn report_page(run: &Run) -> String {
         results::setup(runs),
         diagnostics::of_run(run),
         cards(run, &shown),
+        held_out::by_source(run),
         held_out::section(&run.held_out),
         batch::sections(&run.batches),
         scores(&run.scores),
@@ -82,6 +80,9 @@ fn cards(run: &Run, shown: &[(Phase, String)]) -> String {
 fn legend(run: &Run) -> String {
     let evals: &[_] = match run.evals.len() {
         0 => &[],
+        _ if run.evals[0].metrics.keys().any(|name| run.evals[0].standard_error(name).is_some()) => {
+            &[("eval", "evaluation, with a band of one standard error")]
+        }
         _ => &[("eval", "evaluation")],
     };
     let steps: &[_] = match run.steps.len() {

@@ -6,9 +6,12 @@ use std::collections::HashMap;
 use std::fmt;
 
 use rlhf_graph::display::number::{count, metric, number};
-use rlhf_plan::eval_row::EvalRow;
+use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
 
 use crate::metrics::{Direction, direction};
+
+/// With fewer prompts, two standard errors hold the true change less than 94 % of the time.
+const MIN_PROMPTS: f64 = 20.0;
 
 /// The change of an evaluation's metric, over the prompts that have a value both times.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,29 +31,60 @@ pub struct Gain {
     pub unpaired: usize,
     /// The paired prompts on which a reward failed in the later evaluation. None of them counts as improved.
     pub failed: usize,
+    /// The paired rows. They are more than the prompts if those are repeated, or sampled several times.
+    pub rows: usize,
+    /// Whether so few prompts carry the weight that the standard error is unreliable.
+    pub has_too_few_prompts: bool,
 }
 
 /// A prompt in the earlier and in the later evaluation.
 pub(super) struct Pair<'a> {
+    /// The copy of the prompt that shows its change best.
     pub rows: [&'a EvalRow; 2],
     pub values: [f64; 2],
     weights: [f64; 2],
+    copies: usize,
+    has_failed: bool,
 }
 
 impl<'a> Pair<'a> {
-    /// Pairs rows by their prompts, since a resumed run may read an edited file. Equal prompts are paired in their order.
+    /// Pairs rows by their content, since a resumed run may read an edited file. Copies are paired in their order, and merged.
     pub fn all(name: &str, [before, after]: [&[&'a EvalRow]; 2]) -> Vec<Pair<'a>> {
-        let mut earlier = HashMap::<u32, Vec<&EvalRow>>::new();
+        let has_row_ids = before.iter().all(|row| row.row_id.is_some());
+        let key = |row: &EvalRow| (row.prompt_id, row.row_id.filter(|_| has_row_ids));
+        let mut earlier = HashMap::<_, Vec<&EvalRow>>::new();
         for row in before.iter().rev() {
-            earlier.entry(row.prompt_id).or_default().push(row);
+            earlier.entry(key(row)).or_default().push(row);
         }
 
         let pair = |later: &&'a EvalRow| {
-            let rows = [earlier.get_mut(&later.prompt_id)?.pop()?, *later];
-            let weights = rows.map(|row| row.weights.get(name).copied().unwrap_or(1.0));
-            Some(Pair { rows, values: comparable_values(rows, name)?, weights })
+            let rows = [earlier.get_mut(&key(later))?.pop()?, *later];
+            // A copy without a value in one evaluation still counts in the other.
+            let values = comparable_values(rows, name);
+            let weights = [0, 1].map(|side| values[side].map_or(0.0, |_| rows[side].weight(name)));
+            let values = [values[0].or(values[1])?, values[1].or(values[0])?];
+            Some(Pair { rows, values, weights, copies: 1, has_failed: later.has_failed(name) })
         };
-        after.iter().filter_map(pair).collect()
+        let pairs = Vec::from_iter(after.iter().map(pair));
+        let copies_of =
+            |positions: Vec<usize>| Vec::from_iter(positions.into_iter().filter_map(|at| pairs[at].as_ref()));
+        by_prompt(after).into_iter().filter_map(|positions| Pair::merged(&copies_of(positions))).collect()
+    }
+
+    /// The weighted mean of the copies of one prompt; none unless both evaluations have a value.
+    fn merged(copies: &[&Pair<'a>]) -> Option<Pair<'a>> {
+        let weights = [0, 1].map(|side| copies.iter().map(|copy| copy.weights[side]).sum::<f64>());
+        if weights.contains(&0.0) {
+            return None;
+        }
+        let values = [0, 1]
+            .map(|side| copies.iter().map(|copy| copy.weights[side] / weights[side] * copy.values[side]).sum::<f64>());
+
+        let change = values[1] - values[0];
+        let fit = |copy: &Pair| if change == 0.0 { -copy.change().abs() } else { copy.change() * change };
+        let shown = copies.iter().rev().max_by(|a, b| fit(a).total_cmp(&fit(b)))?;
+        let has_failed = copies.iter().any(|copy| copy.has_failed);
+        Some(Pair { rows: shown.rows, values, weights, copies: copies.len(), has_failed })
     }
 
     /// The later value less the earlier one.
@@ -60,28 +94,19 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// A row's value of a metric.
-pub(super) fn value(row: &EvalRow, name: &str) -> Option<f64> {
-    *row.metrics.get(name)?
-}
-
 /// A prompt's values of a metric. A substitute for a failed reward measures nothing, so it is never an improvement.
-fn comparable_values([earlier, later]: [&EvalRow; 2], name: &str) -> Option<[f64; 2]> {
-    let before = value(earlier, name)?;
-    let after = value(later, name)?;
-    Some(match direction(name) {
-        _ if !later.has_failed(name) => [before, after],
-        Some(Direction::LowerIsBetter) => [before, after.max(before)],
-        _ => [before, after.min(before)],
-    })
+fn comparable_values([earlier, later]: [&EvalRow; 2], name: &str) -> [Option<f64>; 2] {
+    let [before, after] = [earlier, later].map(|row| row.value(name));
+    let worse = if matches!(direction(name), Some(Direction::LowerIsBetter)) { f64::max } else { f64::min };
+    [before, if later.has_failed(name) { before.zip(after).map(|(a, b)| worse(a, b)) } else { after }]
 }
 
 impl Gain {
-    /// The gain over `pairs`, out of `rows` prompts; none without pairs.
+    /// The gain over the `pairs` of two evaluations; none without pairs.
     ///
-    /// A prompt is one observation, however many responses or tokens it has. The error is that of the delta method for a difference
+    /// A prompt is one observation, however many copies, responses or tokens it has. The error is that of the delta method for a difference
     /// of two weighted means. With equal weights it is the standard deviation of the differences over √n, as in a paired t-test.
-    pub(super) fn of(name: &str, pairs: &[Pair], rows: usize) -> Option<Gain> {
+    pub(super) fn of(name: &str, pairs: &[Pair], evaluations: [&[&EvalRow]; 2]) -> Option<Gain> {
         let iterations = pairs.first()?.rows.map(|row| row.iteration);
         let total_weights = [0, 1].map(|side| pairs.iter().map(|pair| pair.weights[side]).sum::<f64>());
         let means = [0, 1].map(|side| {
@@ -92,20 +117,25 @@ impl Gain {
         // evaluations have in common, such as the prompt's difficulty.
         let influence =
             |pair: &Pair, side: usize| pair.weights[side] * (pair.values[side] - means[side]) / total_weights[side];
-        let squares: f64 = pairs.iter().map(|pair| (influence(pair, 1) - influence(pair, 0)).powi(2)).sum();
-        let n = pairs.len() as f64;
+        let error = standard_error(&Vec::from_iter(pairs.iter().map(|pair| influence(pair, 1) - influence(pair, 0))));
+
+        // Satterthwaite's degrees of freedom, which equal the number of prompts if all weigh the same.
+        let moment = |power| pairs.iter().map(|pair| pair.weights[1].powi(power)).sum::<f64>();
+        let effective_prompts = moment(2).powi(2) / moment(4);
+        let [earlier_prompts, later_prompts] = evaluations.map(|rows| by_prompt(rows).len());
 
         Some(Gain {
             metric: name.into(),
             iterations,
             means,
-            standard_error: (n > 1.0)
-                .then(|| zero_if_negligible((squares * n / (n - 1.0)).sqrt(), means[0].abs() + means[1].abs())),
+            standard_error: error.map(|error| zero_if_negligible(error, means[0].abs() + means[1].abs())),
             prompts: pairs.len(),
             rose: pairs.iter().filter(|pair| pair.change() > 0.0).count(),
             fell: pairs.iter().filter(|pair| pair.change() < 0.0).count(),
-            unpaired: rows - pairs.len(),
-            failed: pairs.iter().filter(|pair| pair.rows[1].has_failed(name)).count(),
+            unpaired: earlier_prompts.max(later_prompts) - pairs.len(),
+            failed: pairs.iter().filter(|pair| pair.has_failed).count(),
+            rows: pairs.iter().map(|pair| pair.copies).sum(),
+            has_too_few_prompts: effective_prompts.round() < MIN_PROMPTS,
         })
     }
 
@@ -124,7 +154,20 @@ impl Gain {
             0 => String::new(),
             failed => format!("; scoring failed on {failed}, and a failure is no gain"),
         };
-        format!("{error}{prompts}, iteration {} → {}{failures}", self.iterations[0], self.iterations[1])
+        let copies = if self.rows > self.prompts { format!(" asked {} times", self.rows) } else { String::new() };
+        let [first, last] = self.iterations;
+        format!("{error}{prompts}{copies}, iteration {first} → {last}{failures}{}", self.caveat())
+    }
+
+    /// The remark that prompts are too few, as the end of a clause.
+    pub fn caveat(&self) -> &'static str {
+        match self.has_too_few_prompts {
+            true if self.prompts as f64 >= MIN_PROMPTS => {
+                "; too few prompts carry most of the weight to trust the error"
+            }
+            true => "; too few prompts to tell",
+            false => "",
+        }
     }
 }
 

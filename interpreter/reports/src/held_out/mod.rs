@@ -5,6 +5,8 @@
 
 mod gain;
 mod page;
+mod sources;
+mod terminal;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +15,9 @@ use rlhf_plan::eval_row::EvalRow;
 use crate::metrics::{self, Direction, Phase};
 use crate::run::Run;
 pub use gain::Gain;
-use gain::{Pair, value};
+use gain::Pair;
 pub use page::{lead, section};
+pub use sources::section as by_source;
 
 /// Prompts that are shown of each kind.
 const SHOWN: usize = 12;
@@ -29,6 +32,8 @@ pub struct HeldOut {
     groups: Vec<Examples>,
     /// Whether two evaluations are stored, but have no prompt with a value in common.
     is_unpaired: bool,
+    /// The gain of `metric` in each source.
+    source_gains: BTreeMap<String, Gain>,
 }
 
 /// The first prompts of one kind, such as those that got worse.
@@ -84,12 +89,13 @@ impl HeldOut {
     fn add(&mut self, name: &str, before: Option<&[&EvalRow]>, after: &[&EvalRow]) {
         let earlier = before.unwrap_or_default();
         let pairs = Pair::all(name, [earlier, after]);
-        let gain = Gain::of(name, &pairs, earlier.len().max(after.len()));
+        let gain = Gain::of(name, &pairs, [earlier, after]);
 
         let is_first_metric = self.groups.is_empty();
         let is_first_gain = self.gains.is_empty() && gain.is_some();
         if is_first_metric || is_first_gain {
             self.metric = name.into();
+            self.source_gains = sources::gains(name, [earlier, after]);
             self.is_unpaired = before.is_some() && gain.is_none();
             self.groups = if gain.is_some() { by_change(name, pairs) } else { by_value(name, after) };
         }
@@ -122,7 +128,7 @@ fn by_change(name: &str, mut pairs: Vec<Pair>) -> Vec<Examples> {
 
 /// The prompts of one evaluation on either side of their mean, the most extreme first.
 fn by_value(name: &str, rows: &[&EvalRow]) -> Vec<Examples> {
-    let mut valued = Vec::from_iter(rows.iter().filter_map(|row| Some((value(row, name)?, [*row]))));
+    let mut valued = Vec::from_iter(rows.iter().filter_map(|row| Some((row.value(name)?, [*row]))));
     let mean = valued.iter().map(|(x, _)| x).sum::<f64>() / valued.len() as f64;
     if valued.iter().all(|(x, _)| *x == valued[0].0) {
         return vec![Examples::of("All", rows.chunks(1))];

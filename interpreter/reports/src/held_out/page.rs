@@ -5,7 +5,6 @@ use rlhf_graph::display::number::{count, metric};
 use rlhf_plan::eval_row::EvalRow;
 use serde::Deserialize;
 
-use super::gain::value;
 use super::{Examples, Gain, HeldOut};
 use crate::document;
 use crate::responses::{prompt_of, response_of, unfinished};
@@ -95,8 +94,13 @@ fn card(rows: &[EvalRow], name: &str) -> Option<String> {
     let last = rows.last()?;
     let first_sample = samples(last).next()?;
     let columns = String::from_iter(rows.iter().map(|row| column(row, name, &first_sample)));
+    let source = last.source.iter().map(|source| ("source", source));
+    let cells = last.columns.iter().map(|(name, cell)| (name.as_str(), cell)).chain(source);
+    let cells = String::from_iter(
+        cells.map(|(name, cell)| format!(" · <bdi>{}</bdi> <b><bdi>{}</bdi></b>", escaped(name), escaped(cell))),
+    );
     Some(format!(
-        "<article>\n{}<div class=\"sides\">{columns}</div>\n<footer>row {} of <bdi>{}</bdi></footer>\n</article>\n",
+        "<article>\n{}<div class=\"sides\">{columns}</div>\n<footer>row {} of <bdi>{}</bdi>{cells}</footer>\n</article>\n",
         prompt_of(&first_sample),
         last.row.saturating_add(1),
         escaped(&last.data)
@@ -106,7 +110,7 @@ fn card(rows: &[EvalRow], name: &str) -> Option<String> {
 /// Renders one evaluation of a prompt: its value of the metric `name`, and its responses. The card already shows the
 /// prompt of the sample `above`, so a response shows its own prompt only if that is different.
 fn column(row: &EvalRow, name: &str, above: &Sample) -> String {
-    let score = value(row, name).map(|x| format!(" · {} <b>{}</b>", escaped(name), metric(x)));
+    let score = row.value(name).map(|x| format!(" · {} <b>{}</b>", escaped(name), metric(x)));
     let mut markup = format!("<h4>iteration {}{}</h4>\n", row.iteration, score.unwrap_or_default());
 
     let stored = Vec::from_iter(samples(row));

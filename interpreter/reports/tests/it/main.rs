@@ -1,3 +1,4 @@
 //! Integration tests of `rlhf-reports`.
 
+mod coverage;
 mod pages;
