@@ -524,7 +524,7 @@ pub struct Run {
     /// Resume the run in the `--out` directory, or start it if there is none; for jobs that a scheduler restarts
     #[arg(long = "continue", requires = "out", conflicts_with_all = ["resume", "watch"])]
     pub continues: bool,
-    /// Stop after iteration N; 0 only evaluates, and saves no model. Learning-rate and other schedules keep the program's length
+    /// Stop after iteration N; 0 only evaluates: the starting model, or a resumed run where it stands. Learning-rate and other schedules keep the program's length
     #[arg(long, value_name = "N")]
     pub iterations: Option<usize>,
     /// Random seed for sampling and shuffling

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_base::files;
+use rlhf_data::Extent;
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_lang::graph::{Const, Graph, NO_DATA, Reward, RewardSource, Scope};
+use rlhf_lang::graph::{Const, Data, Elem, Graph, NO_DATA, Reward, RewardSource, Scope};
+use rlhf_lang::source::FileId;
 
 use crate::paths;
 use crate::program::{self, Overrides};
@@ -18,6 +20,25 @@ pub fn disabled_rows(graph: &Graph, folder: &Path) -> Overrides {
     }
     let others = graph.data.iter().filter(|data| !trained.contains(data) && !is_replaced(graph, &data.name));
     others.filter(|data| is_example(folder, &data.path)).map(|data| (data.name.clone(), NO_DATA.into())).collect()
+}
+
+/// Returns `held.label=…` if the held-out file has labels like the training rows, and not the example's pairs.
+pub fn labelled_rows(graph: &Graph, folder: &Path) -> Option<(String, String)> {
+    let (trained, ..) = graph.loads(Scope::Step).next()?;
+    let columns = &graph.data[trained.0 as usize].columns;
+    let label = columns.iter().find(|column| column.name == "label" && column.elem == Elem::Bool)?;
+    let expects_pairs =
+        |data: &Data| data.span.file != FileId(0) && data.columns.iter().any(|column| column.name == "chosen");
+    let held =
+        graph.data.iter().find(|data| data.name == "held" && expects_pairs(data) && is_replaced(graph, "held"))?;
+
+    let has_first_row = |data: &Data| {
+        let rows = rlhf_data::read_files(&rlhf_data::data_files(data, folder).ok()?, Extent::First(1)).ok()?.rows;
+        let row = rows.first()?;
+        Some(data.columns.iter().all(|column| rlhf_data::problem(data, column, row).is_none()))
+    };
+    let is_labelled = !has_first_row(held)? && has_first_row(&Data { columns: columns.clone(), ..held.clone() })?;
+    is_labelled.then(|| ("held.label".into(), label.source.clone()))
 }
 
 /// Warns (D313) if the user's prompts are scored by the example rows' reward, because the run names no other.

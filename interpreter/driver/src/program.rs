@@ -199,6 +199,7 @@ impl Program {
 
         let Some(graph) = &lowered.graph else { return (overrides, lowered) };
         let mut derived = example_defaults::disabled_rows(graph, &self.folder);
+        derived.extend(example_defaults::labelled_rows(graph, &self.folder));
         derived.extend(model_settings::overrides(graph, &self.folder));
         if !derived.is_empty() {
             overrides.extend(derived);

@@ -108,7 +108,9 @@ class RunDir:
                 iteration = line.pop("iteration")
                 metrics = line.pop("metrics")
                 seconds = {f"seconds/{call}": time for call, time in line.pop("seconds").items()}
-                rows[iteration] = {"iteration": iteration, **metrics, **line, **seconds} | metrics
+                sources = line.pop("sources", {}).items()
+                by_source = {f"sources/{source}/{name}": x for source, means in sources for name, x in means.items()}
+                rows[iteration] = {"iteration": iteration, **metrics, **line, **seconds, **by_source} | metrics
         return [rows[iteration] for iteration in sorted(rows)]
 
     def _lines(self, name: str) -> Iterator[Row]:

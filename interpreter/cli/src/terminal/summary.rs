@@ -30,10 +30,12 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
 
     let mut rows = vec![];
-    let gain = if run.evals.len() > 1 { RunDir::new(dir).gain() } else { None };
+    let evaluations = run.evals.first().and_then(|_| RunDir::new(dir).evaluations()).unwrap_or_default();
+    let gain = evaluations.held_out.gains.first();
     if let Some(gain) = &gain {
         rows.push(("change", format!("{gain} in {}  ({})", gain.metric, gain.basis())));
     }
+    rows.extend(evaluations.source_lines());
     let described = |summary: Summary, phase: &str| format!("{summary}  ({phase}{})", summary.basis());
     for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
         let has_failures = gain.as_ref().is_some_and(|gain| gain.metric == name && gain.failed > 0);
@@ -45,6 +47,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
     rows.extend(shares_without_score(&run.steps, "iteration"));
     rows.extend(shares_without_score(&run.evals, "evaluation"));
+    rows.extend(evaluations.held_out.example_lines());
 
     let last = run.steps.last().map_or(0, |r| r.iteration);
     for path in &run.checkpoints {
@@ -86,7 +89,14 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     if !run.steps.is_empty() || !run.evals.is_empty() {
         rows.push(("next", format!("rlhf report {quoted}")));
     }
+    for (path, share) in &run.losses_in_bf16 {
+        let reason = format!("loading the f32 model in bf16 rounds away {:.0} % of its change", 100.0 * share);
+        rows.push(("for bf16", format!("rlhf export {} DIR  ({reason})", shell::quoted(path))));
+    }
     if dir.join(RESUME).exists() {
+        if run.evals.last().zip(run.saved_iteration).is_some_and(|(report, saved)| report.iteration < saved) {
+            rows.push(("evaluate", format!("rlhf run --resume {quoted} --iterations 0")));
+        }
         rows.push(("resume", format!("rlhf run --resume {quoted}")));
     }
 

@@ -190,6 +190,7 @@ pub fn evaluation(report: &Report) -> String {
     let mut line = format!("eval {}", report.iteration);
     for (name, value) in report.metrics.iter().filter(|m| is_shown(m.0, [report])) {
         line += &format!("  {name} {}", number::metric(*value));
+        line.extend(report.standard_error(name).map(|error| format!(" ± {}", number::number(error))));
     }
     line + &format!("  ({})", number::duration(report.total_seconds))
 }

@@ -113,6 +113,8 @@ pub struct RunSummary {
     pub seconds: f64,
     /// Peak resident memory of rank 0, in bytes.
     pub peak_memory: Option<u64>,
+    /// The f32 checkpoints that would lose much of their training if loaded in bf16, each with that share.
+    pub losses_in_bf16: Vec<(String, f64)>,
 }
 
 /// The way a run ended.

@@ -39,9 +39,14 @@ fn parse_criterion(word: &str, graph: &Graph) -> Result<Criterion> {
     };
 
     let (Criterion::Max(name) | Criterion::Min(name)) = &criterion;
-    let logged = graph.evals.iter().flat_map(|eval| &eval.metrics);
-    let logged: Vec<&str> = logged.map(|metric| metric.name.as_str()).collect();
-    if logged.contains(&name.as_str()) {
+    let mut logged = vec![];
+    for (index, eval) in graph.evals.iter().enumerate() {
+        logged.extend(eval.metrics.iter().map(|metric| metric.name.clone()));
+        for k in (2..=eval.copies()).filter(|k| k.is_power_of_two() || *k == eval.copies()) {
+            logged.extend(graph.pass_at_k_metrics(index).iter().map(|metric| format!("{metric}.pass@{k}")));
+        }
+    }
+    if logged.contains(name) {
         return Ok(criterion);
     }
 

@@ -227,7 +227,8 @@ fn assemble_job(
         out: out.display().to_string(),
         seed: stored.map_or(options.seed, |job| job.seed),
         resume: earlier.as_ref().map(|run| absolute(&run.dir.join(RESUME))),
-        iterations: options.iterations,
+        // `--iterations 0` evaluates a resumed run where it stands.
+        iterations: options.iterations.map(|last| earlier.as_ref().map_or(last, |run| last.max(run.iteration))),
         device: choice.device(),
         snapshot_memory: sizing.snapshot_memory,
         counted: sizing.counted,
@@ -243,7 +244,7 @@ fn assemble_job(
         python: python::for_rewards(graph, &program.folder),
         patience: options.patience.map_or_else(job::patience, f64::from),
         exact: false,
-        no_save: options.saves_nothing(),
+        no_save: if earlier.is_some() { options.no_save } else { options.saves_nothing() },
         only_rank: options.only_rank,
         keep: resolved.keep,
         plan_origin: resolved.plan_origin,
@@ -305,14 +306,19 @@ fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
 pub(super) fn check_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {
     if let (Some(earlier), Some(iterations)) = (earlier, options.iterations)
         && earlier.has_reached(iterations)
+        && (iterations > 0 || earlier.is_evaluated())
     {
+        let help = match iterations {
+            0 => "that iteration has been evaluated; `rlhf report` shows the result",
+            _ => "`--iterations` counts from the beginning of the run; `--iterations 0` evaluates it where it stands",
+        };
         return Err(Error::usage(
             format!(
                 "`{}` has completed {}, and `--iterations {iterations}` adds none",
                 earlier.dir.display(),
                 number::count(earlier.iteration, "iteration")
             ),
-            "`--iterations` counts from the beginning of the run",
+            help,
         ));
     }
     Ok(())

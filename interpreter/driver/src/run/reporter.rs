@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use rlhf_base::secrets;
+use rlhf_data::RowReview;
 use rlhf_hub::progress::{Observer, Progress, Task};
 use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::source::{Sources, Span};
@@ -168,6 +169,7 @@ impl<'a> Reporter<'a> {
             Some(code @ (Code::TooFewRows | Code::UnseenMedia)) => self.row_warnings.insert((code, warning.span())),
             Some(Code::ThoughtScored | Code::HiddenVariable) => self.reward_warnings.insert(warning.message.clone()),
             // Ranks do not see the program's comments, so `allow` is applied here.
+            Some(code) if RowReview::CODES.contains(&code) => !self.is_allowed(warning),
             Some(
                 Code::OtherRoleTrained | Code::SkippedInBaseline | Code::PrefixTrained | Code::EpisodeWithoutPrompt,
             ) => !self.is_allowed(warning),
@@ -194,6 +196,7 @@ impl<'a> Reporter<'a> {
                 }
                 return;
             }
+            job::Event::LossInBf16 { path, share } => return summary.losses_in_bf16.push((path, share)),
             job::Event::Recorded { iteration, path } => Event::Recorded { iteration, path },
             job::Event::Ready { iterations, done } => {
                 self.gpu_attempt = None;

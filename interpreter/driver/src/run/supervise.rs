@@ -268,7 +268,7 @@ fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut Shown
     match event {
         Event::Diagnostic(diagnostic) if diagnostic.level == Level::Error => false,
         Event::Diagnostic(diagnostic) => warned.admit(diagnostic, rank),
-        Event::Recorded { .. } | Event::DeviceFault => true,
+        Event::Recorded { .. } | Event::LossInBf16 { .. } | Event::DeviceFault => true,
         _ => rank == 0,
     }
 }

@@ -278,6 +278,9 @@ fn check(
     if let Some(graph) = &mut graph {
         // An extended run may be longer than its program says.
         graph.schedule = stored.map_or(graph.schedule, |job| job.graph.schedule);
+        for (data, stored) in graph.data.iter_mut().zip(stored.iter().flat_map(|job| &job.graph.data)) {
+            data.options.predates_identities = stored.options.predates_identities;
+        }
         if options.iterations == Some(0) && graph.evals.is_empty() {
             return Err(Error::usage(
                 "`--iterations 0` only evaluates, and this run has no evaluation",
@@ -296,7 +299,11 @@ fn check(
             models::restore_templates(graph, folder, job, observer);
         }
         rlhf_check::settle_tokenizers(graph, folder);
-        diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
+        // The ranks repeat some rules on all rows, before they load a model.
+        let is_repeated =
+            |found: &Diagnostic| request.submitted.is_none() && found.has_code_in(&rlhf_data::RowReview::CODES);
+        let findings = session.check(graph, folder, Extent::Head, &mut sources, &());
+        diagnostics.extend(findings.into_iter().filter(|found| !is_repeated(found)));
 
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),

@@ -36,7 +36,8 @@ impl StoredRun {
                 new > old
             }
             (Schedule::Epochs(old), Schedule::Iterations(new)) => {
-                new > self.iteration && self.epoch_length().is_none_or(|epoch| new >= old * epoch)
+                let scheduled = self.scheduled.or_else(|| Some(old * self.epoch_length()?));
+                new > self.iteration && scheduled.is_none_or(|scheduled| new >= scheduled)
             }
             (Schedule::Iterations(old), Schedule::Epochs(new)) => {
                 self.epoch_length().is_none_or(|epoch| new * epoch > self.iteration && new * epoch >= old)
@@ -61,7 +62,7 @@ impl StoredRun {
         Ok(())
     }
 
-    /// The iterations of an epoch, as the ranks count them; `None` if the data cannot be read, which they will report.
+    /// The iterations of an epoch over all rows; `None` if the data cannot be read, which they will report.
     fn epoch_length(&self) -> Option<usize> {
         let graph = &self.job.graph;
         let (data, axis, _) = graph.loads(Scope::Step).next()?;

@@ -14,6 +14,7 @@ pub mod model_card;
 pub mod prompting;
 pub mod resume;
 pub mod saved_model;
+mod shown_params;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -138,8 +139,14 @@ impl RunDir {
     /// Computes the change of the main evaluation metric; none unless two evaluations have stored their rows.
     #[doc(hidden)]
     pub fn gain(&self) -> Option<Gain> {
+        self.evaluations()?.held_out.gains.into_iter().next()
+    }
+
+    /// Reads the metrics, and compares the stored evaluations.
+    #[doc(hidden)]
+    pub fn evaluations(&self) -> Option<rlhf_reports::Run> {
         let run = rlhf_reports::Run::read("", self.metrics_text().ok()?.lines(), [""; 0]);
-        self.held_out(&run).gains.into_iter().next()
+        Some(rlhf_reports::Run { held_out: self.held_out(&run), ..run })
     }
 
     fn held_out(&self, run: &rlhf_reports::Run) -> HeldOut {
@@ -175,7 +182,7 @@ impl RunDir {
                 // The stored program does not compile, so only the resolved paths are known.
                 run.models = manifest.checkpoints.clone().into_iter().collect();
             }
-            run.params = manifest.param_texts();
+            run.params = shown_params::of(&manifest, &run, self.scheduled_iterations());
             run.settings = manifest.settings();
             run.inputs = manifest.inputs.iter().chain(&manifest.replaced_inputs).cloned().collect();
 
@@ -191,6 +198,12 @@ impl RunDir {
             run.end = manifest.early_end().map(|end| secrets::mask(&end));
         }
         Ok(run)
+    }
+
+    /// The length of the run according to its last save.
+    fn scheduled_iterations(&self) -> Option<usize> {
+        let state = |folder| self.json::<resume::State>(Path::new(folder).join(job::STATE)).ok();
+        state(job::RESUME).or_else(|| state(job::END_STATE))?.scheduled
     }
 
     pub(crate) fn manifest(&self) -> io::Result<Manifest> {

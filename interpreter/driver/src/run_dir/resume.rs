@@ -35,18 +35,24 @@ pub struct StoredRun {
     pub(super) exported_models: Vec<String>,
     /// The earlier length, if this launch extends the run.
     pub(crate) extended_from: Option<Schedule>,
+    /// The iterations of its schedule, if the ranks have stored them.
+    pub(super) scheduled: Option<usize>,
 }
 
 /// The fields of `state.json` that the driver needs.
 #[derive(Deserialize)]
-struct State {
+pub(super) struct State {
     #[serde(default)]
     format_version: u32,
     iteration: usize,
     evaluated: bool,
+    pub scheduled: Option<usize>,
     #[serde(default)]
     exported_models: Vec<String>,
 }
+
+/// The first format of resume states in which rows have an identity.
+const FORMAT_WITH_IDENTITIES: u32 = 7;
 
 impl StoredRun {
     /// Reads the last save of a run: its resume state, or else the end state that a complete run leaves.
@@ -82,7 +88,13 @@ impl StoredRun {
             return Err(unreadable(&state_dir, "it refers to a folder outside the run directory"));
         }
 
+        for data in &mut job.graph.data {
+            data.options.predates_identities |= state.format_version < FORMAT_WITH_IDENTITIES;
+        }
+
         // The run may have been extended since this save.
+        let scheduled =
+            state.scheduled.filter(|_| manifest.extended_to.is_none_or(|schedule| schedule == job.graph.schedule));
         if let Some(schedule) = manifest.extended_to {
             job.graph.schedule = schedule;
             for param in job.graph.params.iter_mut().filter(|param| manifest.overridden.contains(&param.name)) {
@@ -102,12 +114,18 @@ impl StoredRun {
             is_complete: folder == END_STATE,
             exported_models: state.exported_models,
             extended_from: None,
+            scheduled,
         })
     }
 
     /// Whether a run that ends after `iterations` has nothing left to do.
     pub fn has_reached(&self, iterations: usize) -> bool {
         iterations < self.first_unfinished_iteration()
+    }
+
+    /// Whether the saved iteration has an evaluation.
+    pub fn is_evaluated(&self) -> bool {
+        self.evaluated && eval_rows::path(&self.dir, self.iteration).exists()
     }
 
     /// The first iteration with work left: the saved one if its evaluations have not run, and otherwise the next.

@@ -81,6 +81,7 @@ pub enum RunState {
 }
 
 /// An event of [`Sweep::run`].
+#[expect(clippy::large_enum_variant, reason = "events are few, and callers match on this one")]
 pub enum SweepEvent {
     /// The next run, with its number from 1. A complete run is announced too, and then skipped.
     Turn(usize, SweepRun),

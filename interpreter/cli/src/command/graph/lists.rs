@@ -31,7 +31,7 @@ pub fn lists(graph: &Graph, placement: &Placement, shapes: &[ModelShape], dtype:
 
     text += &writer.part("step", |program| &program.step);
     for (index, eval) in graph.evals.iter().enumerate() {
-        let title = format!("eval every {}", number::count(eval.every, "iteration"));
+        let title = format!("eval {}", eval.frequency());
         text += &writer.part(&title, |program| &program.evals[index]);
     }
     text

@@ -17,6 +17,7 @@ import threading
 import time
 import traceback
 import uuid
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
@@ -211,7 +212,15 @@ def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
         values = line["metrics"] | {f"seconds/{call}": x for call, x in line["seconds"].items()}
         for name in ("total_seconds", "sampled_tokens", "answer_tokens", "gpu_memory", "gpu_utilisation"):
             values[f"run/{name}"] = line.get(name)
+    for source, metrics in line.get("sources", {}).items():
+        values |= {f"{line['kind']}_by_source/{key_part(source)}/{name}": x for name, x in metrics.items()}
     return {name: x for name, x in values.items() if x is not None}
+
+
+def key_part(source: str) -> str:
+    """A source's name within a key, which trackers use as a path. If that changes it, a checksum keeps it distinct."""
+    plain = "".join(c if c.isalnum() or c in "_-" else "_" for c in source)[:60]
+    return plain if plain == source else f"{plain}-{zlib.crc32(source.encode()):08x}"
 
 
 def row_of(sample: dict[str, Any]) -> list[Any]:
