@@ -39,7 +39,9 @@ def write_files(folder: Path, rows: int) -> list[Path]:
 
 def measure(executable: str, model: str, file: Path) -> Cost:
     with tempfile.TemporaryDirectory() as out:
-        params = [f"demos={file}", f"base={model}", "steps=1", "limit=64"]
+        # Every training row is compared with this one.
+        Path(out, "held.jsonl").write_text('{"prompt": "What is 0 + 0?", "completion": "0"}\n')
+        params = [f"demos={file}", f"held={out}/held.jsonl", f"base={model}", "steps=1", "limit=64"]
         flags = ["--threads=1", "--no-save", f"--out={out}/run"]
         with open(f"{out}/log", "w") as log:
             process = subprocess.Popen(
@@ -69,10 +71,10 @@ def main() -> None:
                 [measure(build, args.model, file) for build in (args.rlhf, args.other)] for _ in range(args.repeats)
             ]
             times = sorted(own.cpu_seconds / other.cpu_seconds for own, other in pairs)
-            memory = statistics.median(own.peak_kib / other.peak_kib for own, other in pairs)
+            memory = statistics.median(1024 * (own.peak_kib - other.peak_kib) / args.rows for own, other in pairs)
             seconds = statistics.median(own.cpu_seconds for own, _ in pairs)
             time = f"{statistics.median(times):.2f} ({times[0]:.2f} to {times[-1]:.2f})"
-            print(f"{file.name:16} {seconds:.1f} s of CPU; ratio of time {time}, of peak memory {memory:.2f}")
+            print(f"{file.name:16} {seconds:.1f} s of CPU; ratio of time {time}; peak memory {memory:+.0f} bytes a row")
 
 
 if __name__ == "__main__":

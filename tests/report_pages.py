@@ -24,7 +24,7 @@ SCREENSHOTS = Path(sys.argv.pop(1)).resolve()
 SECRET = "xv7zw3ty5yu2ir4ab6"
 MARKUP = '"></p><script>ran=1</script><img src=x onerror=ran=1>&amp;'
 REWARD = "def score(response):\n    return sum(response.encode()) % 4\n"
-RUN = ["rlvr", "base=./model", "prompts=prompts.jsonl", "held=held.jsonl", "score=reward.py:score", "limit=12"]
+RUN = ["rlvr", "base=./model", "prompts=prompts.jsonl", "score=reward.py:score", "limit=12"]
 
 
 def write_inputs() -> None:
@@ -41,6 +41,11 @@ def write_inputs() -> None:
     for name, numbers in [("prompts", range(16)), ("held", range(16, 56))]:
         rows = [{"prompt": f"use {SECRET}. what is <u>{n} + {n**3}?"} for n in numbers]
         Path(f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    rows = [
+        {"prompt": f"use {SECRET}. what is <u>{n}?", "data_source": f"{MARKUP} {SECRET} {n % 200}"} for n in range(600)
+    ]
+    Path("sources.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def train(out: str, *words: str) -> rlhf.RunDir:
@@ -61,7 +66,8 @@ class Reports(unittest.TestCase):
         write_inputs()
         # The tests of markup, secrets and layout cover every run here.
         runs = {"trained": ["steps=4", "lr=3e-3", "beta=0.1", "--inspect=3"], "evaluated": ["--iterations=0"]}
-        cls.runs = {name: train(name, *words) for name, words in runs.items()}
+        cls.runs = {name: train(name, "held=held.jsonl", *words) for name, words in runs.items()}
+        cls.runs["sources"] = train("sources", "held=sources.jsonl", "steps=4", "lr=3e-3", "eval_samples=2")
 
         executable = next(filter(None, map(shutil.which, ["chromium", "google-chrome"])), None)
         cls.browser = cls.enterClassContext(sync_playwright()).chromium.launch(executable_path=executable)
@@ -125,6 +131,23 @@ class Reports(unittest.TestCase):
         self.assertAlmostEqual(error, statistics.stdev(changes) / 40**0.5, delta=1e-3)
         self.assertLess(gain.evaluate("figure => figure.getBoundingClientRect().bottom"), 250)
         self.assertEqual(self.open("evaluated").locator(".gain").count(), 0)
+
+    def test_sources_are_listed_with_the_worst_change_first(self) -> None:
+        self.assertEqual(self.open("trained").locator("td.source").count(), 0)
+        page = self.open("sources")
+        self.assertEqual(page.locator("td.source:visible").count(), 12)
+        page.get_by_text("188 more").click()
+        self.assertEqual(
+            set(page.locator("td.source:visible").all_inner_texts()), {f"{MARKUP} *** {n}" for n in range(200)}
+        )
+
+        changes = [float(text.split()[0]) for text in page.locator("td.source + td + td").all_inner_texts()]
+        self.assertEqual(changes, sorted(changes))
+
+    def test_standard_error_is_a_band_and_no_chart(self) -> None:
+        page = self.open("trained")
+        self.assertEqual(page.locator(".band.error").count(), 1)
+        self.assertEqual(page.locator("figcaption", has_text="standard_error").count(), 0)
 
     def test_worse_prompts_show_both_responses(self) -> None:
         worse = self.open("trained").locator(".held-out > div:has(h3:text('Worse'))")

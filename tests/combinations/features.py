@@ -104,6 +104,8 @@ FEATURES = {
     "score_parts": Feature(0.6),
     # `measure=` names a negative function that often fails.
     "measure": Feature(0.6),
+    # The held-out rows have two sources, and `eval_samples=` samples each of them twice.
+    "eval_samples": Feature(0.5),
     "trl_forms": Feature(0.5),
     "selection": Feature(0.5, ["variance", "limit", "rounds", "rounds", "all-but-one", "one", "sometimes-empty"]),
     "train_over_selection": Feature(0.6),
@@ -300,7 +302,7 @@ def consistent(drawn: Features) -> Features:
     if not get("task") or get("agent") or get("prefix"):
         drop("hint")
     if not get("task"):
-        drop("score_parts", "measure")
+        drop("score_parts", "measure", "eval_samples")
     if get("prefix") == "draft" and get("renormalize"):
         features["prefix"] = "trunk"
     if get("prefix") in ("trunk", "draft") and get("stale"):

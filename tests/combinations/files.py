@@ -66,6 +66,9 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
         # None, one or two, some of which other rows have too.
         return {"images": [image_uri((row + at) % 7) for at in range(row % 3)]} if features.get("images") else {}
 
+    def source(row: int) -> dict[str, str]:
+        return {"data_source": f"set {row % 2}"} if features.get("eval_samples") else {}
+
     lengths = LONG_DEMO_LENGTHS if features.get("second_data_set") == "long" else SHORT_DEMO_LENGTHS
     words = ["one ", "three ", "eleven ", "six ", "no "]
     return {
@@ -73,7 +76,7 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
             {"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i)
             for i in range(11)
         ],
-        "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} | images(i) for i in (7, 30, 512)],
+        "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} | images(i) | source(i) for i in (7, 30, 512)],
         "demos": [{"question": word[0], "shown": (word * length)[:length]} for word, length in zip(words, lengths)],
     }
 

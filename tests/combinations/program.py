@@ -91,8 +91,9 @@ class Program:
             *(["assert not (abs(adv) > 1e6)"] if self.get("assertions") else []),
             "log " + ", ".join(self.metrics),
         ]
+        temperature = 1 if self.get("eval_samples") else 0
         evaluation = [
-            f"greedy = generate(policy, {self.opening('question')}, temperature: 0)[T: ..3]",
+            f"greedy = generate(policy, {self.opening('question')}, temperature: {temperature})[T: ..3]",
             "greedy_logp = logp(policy, greedy)",
             "log confidence: mean(greedy_logp)",
         ]

@@ -42,6 +42,7 @@ class CaseRuns:
         second_score = "partial_score" if self.get("python_reward") else "by_name"
         self.sources += [f"score=task,user_code.py:{second_score}", *TASK_SETTINGS] if self.get("task") else []
         self.sources += ["measure=user_code.py:fragile_measure", "measure.workers=1"] if self.get("measure") else []
+        self.sources += ["eval_samples=2"] if self.get("eval_samples") else []
         self.program = [PROGRAM, *self.sources, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
         self.program += ["--dtype", "bf16" if self.get("bf16") else "f32"] if self.get("dtype_flag") else []

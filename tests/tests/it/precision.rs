@@ -200,18 +200,18 @@ fn adapter_merge_keeps_small_updates_on_save_and_on_load() {
 #[test]
 fn f32_run_reports_the_bf16_rounding_loss_and_export_avoids_it() {
     let scene = scene();
-    let stderr = train(&scene, "f32", &[], "").err;
-    let words = Vec::from_iter(stderr.split_whitespace().filter(|word| *word != "│"));
+    let summary = train(&scene, "f32", &[], "").out;
+    let words = Vec::from_iter(summary.split_whitespace());
     let percent = words.windows(2).find(|pair| pair[0] == "away").and_then(|pair| pair[1].parse::<f64>().ok());
     let nearest = weights(&scene, "f32/policy").to_kind(Kind::BFloat16).to_kind(Kind::Double);
     let lost = 100.0 * (1.0 - kept_fraction(&scene, &nearest, "f32/policy"));
-    assert!(percent.is_some_and(|percent| (percent - lost).abs() < 3.0), "{lost}: {stderr}");
+    assert!(percent.is_some_and(|percent| (percent - lost).abs() < 3.0), "{lost}: {summary}");
 
     assert_eq!(scene.rlhf(&["export", "f32", "new/copy"]).code, 0);
     assert!(scene.read("new/copy/config.json").contains("bfloat16"));
     train(&scene, "read", &[], "base=f32/policy lr=0 --dtype bf16");
     assert!(scene.bytes("new/copy/model.safetensors") == scene.bytes("read/policy/model.safetensors"));
-    assert!(!train(&scene, "far", &[], "base=new/copy lr=1e-2").err.contains("rlhf export"));
+    assert!(!train(&scene, "far", &[], "base=new/copy lr=1e-2").out.contains("rlhf export"));
 }
 
 #[test]

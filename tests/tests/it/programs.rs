@@ -77,7 +77,8 @@ fn train_task(scene: &Scene, words: &[&str], reward: &str) -> String {
     assert_rewarded_without_failures(scene, "run", reward);
     let metrics = &scene.metrics("run", "eval")[0]["metrics"];
     assert!(metrics["held_reward"].is_number(), "{metrics}");
-    assert!(metrics["standard_error"].is_number(), "{metrics}");
+    // All rows have one prompt, so their spread is no standard error.
+    assert_eq!(metrics.get("standard_error").map(|error| error.as_f64().unwrap_or(0.0)), Some(0.0), "{metrics}");
     scene.lines("run/samples.jsonl")[0]["prompt"].to_string()
 }
 

@@ -70,14 +70,14 @@ fn epochs_work_with_filters_rounds_stale_rollouts_pools_and_few_rows() {
         ("  train policy", "  rows D = B where std(r, G) > 0, limit: batch, rounds: 2\n  train policy over D"),
         ("  log ", "  next seen = append(B, score: r)\n  log earlier: mean(seen.score), "),
     ]);
-    for (batch, iterations) in [(2, 3), (8, 1)] {
+    for (batch, iterations) in [(2, 2), (8, 1)] {
         let output = train(&scene, &format!("p.rlhf batch={batch} --out {batch}"));
         assert_says(&output, "used 4 of 6 rows of `sums`; 2 skipped by `where`");
         assert_eq!(metrics(&scene, &batch.to_string()).len(), iterations);
     }
 
     train(&scene, "--resume 2 epochs=2");
-    assert_eq!(metrics(&scene, "2").len(), 6);
+    assert_eq!(metrics(&scene, "2").len(), 4);
 }
 
 #[test]

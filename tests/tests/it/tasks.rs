@@ -138,3 +138,48 @@ fn scores_keep_their_parts() {
 fn measure_is_reported_and_not_trained_on() {
     assert_script_passes("tests/tasks/sound_rewards.py", "Measure");
 }
+
+#[test]
+fn edited_epochs_use_each_row_once() {
+    assert_script_passes("tests/tasks/row_identities.py", "EditedEpochs");
+}
+
+#[test]
+fn slow_edited_epochs_use_each_row_once_for_many_seeds() {
+    assert_script_passes("tests/tasks/row_identities.py", "ManyEditedEpochs");
+}
+
+#[test]
+fn rows_keep_their_identity() {
+    assert_script_passes("tests/tasks/row_identities.py", "Identities");
+}
+
+#[test]
+fn rows_are_prepared_before_they_are_counted() {
+    assert_script_passes("tests/tasks/row_identities.py", "Preparation");
+}
+
+#[test]
+fn trained_tokens_follow_the_rows() {
+    assert_script_passes("tests/tasks/row_identities.py", "TrainedTokens");
+}
+
+#[test]
+fn kto_takes_pairs_and_evaluates_labels() {
+    assert_script_passes("tests/tasks/row_identities.py", "Kto");
+}
+
+#[test]
+fn eval_samples_give_pass_at_k() {
+    assert_script_passes("tests/tasks/published_figures.py", "Samples");
+}
+
+#[test]
+fn sources_are_reported_apart() {
+    assert_script_passes("tests/tasks/published_figures.py", "Sources");
+}
+
+#[test]
+fn evaluations_follow_the_run() {
+    assert_script_passes("tests/tasks/published_figures.py", "Output");
+}
