@@ -59,12 +59,14 @@ impl Sema<'_> {
 
         self.report_unknown_params();
         self.warn_unused_task_items();
-        self.check_uncalled_functions(&file, first_step.is_some());
+
         // `held=none` or the columns of `held` remove an evaluation, which may be the only use of an item.
         let omits_a_dataset = self.graph.params.iter().any(|param| self.is_left_out(&param.name));
         let omits_an_evaluation =
             file.items.iter().any(|item| matches!(&item.kind, ItemKind::Eval(eval) if self.is_for_other_rows(eval)));
-        if first_step.is_some() && !omits_a_dataset && !omits_an_evaluation {
+        let knows_all_uses = first_step.is_some() && !omits_a_dataset && !omits_an_evaluation;
+        self.check_uncalled_functions(&file, knows_all_uses);
+        if knows_all_uses {
             self.warn_unused_items(&file);
         }
     }

@@ -8,8 +8,8 @@ use super::{Env, LocalKind, PROGRAM, Sema, Val};
 
 impl Sema<'_> {
     /// Checks the functions of the main file. One that is named like a built-in gets L005. One that was never inlined
-    /// has the names in its body checked, and gets L001 if the file is a program and not a library.
-    pub(crate) fn check_uncalled_functions(&mut self, file: &ast::File, is_program: bool) {
+    /// has the names in its body checked, and gets L001 unless a use may be missing, as in a library.
+    pub(crate) fn check_uncalled_functions(&mut self, file: &ast::File, knows_all_uses: bool) {
         for (index, item) in file.items.iter().enumerate() {
             let ItemKind::Fn(function) = &item.kind else {
                 continue;
@@ -29,7 +29,7 @@ impl Sema<'_> {
             self.check_function_names(function, index);
             // `default_score` is not unused just because this run replaces it with `score=`.
             let is_default = function.name.text == "default_score" && self.task.is_some();
-            if is_program && !is_default && !self.failed() && !function.name.text.starts_with('_') {
+            if knows_all_uses && !is_default && !self.failed() && !function.name.text.starts_with('_') {
                 self.report(
                     Diagnostic::warning(
                         Code::UnusedBinding,
