@@ -32,8 +32,7 @@ impl Sema<'_> {
 
     pub(crate) fn evaluation(&mut self, eval: &ast::Eval, span: Span) {
         let index = self.graph.evals.len() as u32;
-        let min_interval = if matches!(eval.every.kind, ExprKind::Number { .. }) { 1 } else { 0 };
-        let every = self.integer(&eval.every, &mut Env::of_program(), "every", (min_interval, MAX_ROWS));
+        let every = self.interval(&eval.every);
         let Some(data) = self.dataset(&eval.over).and_then(|data| {
             self.check_not_pool(data, eval.over.span, "be evaluated on", "evaluate on a file of held-out rows")
         }) else {

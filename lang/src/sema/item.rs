@@ -55,6 +55,7 @@ impl Sema<'_> {
         }
         self.task_evaluations();
         self.evaluate_measure();
+        self.settle_intervals();
         self.note_rewards_in_data();
 
         self.report_unknown_params();

@@ -16,6 +16,7 @@ mod case;
 mod chat;
 mod editor_facts;
 mod emit;
+mod eval_interval;
 mod expr;
 pub(crate) mod finish;
 mod fold;
@@ -213,6 +214,8 @@ pub(crate) struct Sema<'a> {
     pub wrong_head: BTreeSet<ModelId>,
     /// Functions that were inlined at least once.
     pub inlined: BTreeSet<(usize, usize)>,
+    /// The reads of `eval_every=0` by formulas.
+    pub open_interval_reads: usize,
     /// Tree nodes visited.
     pub visits: usize,
     /// Counters for the limits on chains of operations and on constant texts.
@@ -269,6 +272,7 @@ impl<'a> Sema<'a> {
             call_sites: vec![],
             wrong_head: BTreeSet::new(),
             inlined: BTreeSet::new(),
+            open_interval_reads: 0,
             visits: 0,
             size: size::Size::default(),
             depth: 0,

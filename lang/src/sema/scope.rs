@@ -138,7 +138,7 @@ impl Sema<'_> {
                 if self.unset_params.contains(param) {
                     return None;
                 }
-                let value = self.graph.params.get(*param)?.value.clone();
+                let value = self.read_param(*param)?;
                 Some(Val::Expr(self.constant(&value, span)))
             }
             Def::Setting => {

@@ -235,3 +235,20 @@ fn new_setting_that_feeds_an_option_needs_only_its_declaration() {
         Request { name: "grpo.rlhf", text: shipped("grpo"), overrides: &[("min_p".into(), "0.1".into())], load: &load };
     assert!(samples_with(&compile(&request).graph.expect("it compiles"), |sampling| sampling.min_p == Some(0.1)));
 }
+
+#[test]
+fn eval_every_has_a_number_where_a_formula_reads_it() {
+    let interval = |every: &str, logged: &str| {
+        let text = format!(
+            "use std.settings {{ eval_every }}\ndata rows = jsonl(\"rows.jsonl\") {{ x: float }}\n\
+             step over rows[B: 2], epochs: 1 {{ log x: mean(x) * {logged} }}\n\
+             eval every {every} over rows[H] {{ log y: mean(x) }}\n"
+        );
+        let compiled = compile(&Request { name: "a.rlhf", text: &text, overrides: &[], load: &|_| None });
+        compiled.graph.unwrap_or_else(|| panic!("{:?}", compiled.diagnostics)).evals[0].every
+    };
+
+    assert_eq!(interval("eval_every", "2"), 0);
+    assert_eq!(interval("2 * eval_every", "2"), 100);
+    assert_eq!(interval("eval_every", "(iteration % eval_every)"), 50);
+}

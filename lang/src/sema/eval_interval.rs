@@ -1,0 +1,40 @@
+//! The interval of evaluations. `eval_every=0` leaves it to the run's length, unless a formula needs its number.
+
+use super::args::MAX_ROWS;
+use super::{Env, Sema};
+use crate::graph::{Const, Param};
+use crate::source::FileId;
+use crate::syntax::ast::{Expr, ExprKind};
+
+/// The value of `eval_every=0` in a program that computes with it.
+const FIXED_INTERVAL: usize = 50;
+
+impl Sema<'_> {
+    /// The value with which expressions read a param.
+    pub(super) fn read_param(&mut self, index: usize) -> Option<Const> {
+        let Param { name, value, span, .. } = self.graph.params.get(index)?;
+        let is_open = name == "eval_every" && *value == Const::Int(0) && span.file != FileId(0);
+        self.open_interval_reads += usize::from(is_open);
+        Some(if is_open { Const::Int(FIXED_INTERVAL as i64) } else { value.clone() })
+    }
+
+    /// Lowers the `N` of `eval every N`; 0 follows the run's length.
+    pub(super) fn interval(&mut self, every: &Expr) -> Option<usize> {
+        let earlier_reads = self.open_interval_reads;
+        let min = if matches!(every.kind, ExprKind::Number { .. }) { 1 } else { 0 };
+        let interval = self.integer(every, &mut Env::of_program(), "every", (min, MAX_ROWS))?;
+
+        if self.open_interval_reads > earlier_reads && interval == FIXED_INTERVAL {
+            self.open_interval_reads = earlier_reads;
+            return Some(0);
+        }
+        Some(interval)
+    }
+
+    /// Makes the evaluations agree with the formulas that have read their interval.
+    pub(super) fn settle_intervals(&mut self) {
+        if self.open_interval_reads > 0 {
+            self.graph.evals.iter_mut().filter(|eval| eval.every == 0).for_each(|eval| eval.every = FIXED_INTERVAL);
+        }
+    }
+}
