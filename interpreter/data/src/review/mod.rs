@@ -57,7 +57,7 @@ impl<'a> RowReview<'a> {
         }
     }
 
-    /// Adds the next row of the dataset at an index.
+    /// Adds the next row of the dataset at an index. Datasets come one after another.
     pub fn observe(&mut self, data: usize, row: &Row) {
         self.overlaps.iter_mut().for_each(|overlap| overlap.observe(data, row));
         self.empty_prompts[data].observe(row);

@@ -17,13 +17,17 @@ struct LoadedData<'a> {
 }
 
 /// An evaluation's dataset and one of the step, with the digests of the columns that both use.
+#[derive(Default)]
 pub(super) struct Overlap<'a> {
     test: usize,
     train: usize,
     columns: Vec<&'a str>,
     /// The digest is `None` if the row lacks a column.
     held_out: Vec<(Option<u64>, Place)>,
-    trained: Vec<u64>,
+    held_out_digests: BTreeSet<u64>,
+    /// The position and the digest of each training row; only of the leaked ones if the held-out rows came first.
+    trained: Vec<(usize, u64)>,
+    trained_count: usize,
 }
 
 impl<'a> Overlap<'a> {
@@ -41,7 +45,7 @@ impl<'a> Overlap<'a> {
             let Some(columns) = identifying_columns(graph, test, train) else { continue };
             let [test, train] = [test, train].map(|read| read.data.0 as usize);
             if !same_file(graph, test, train) && pairs.iter().all(|pair| (pair.test, pair.train) != (test, train)) {
-                pairs.push(Overlap { test, train, columns, held_out: vec![], trained: vec![] });
+                pairs.push(Overlap { test, train, columns, ..Overlap::default() });
             }
         }
         pairs
@@ -51,17 +55,23 @@ impl<'a> Overlap<'a> {
         let digest =
             || row.content_digest(self.columns.iter().copied().chain(row.implicit_images().map(|(name, _)| name)));
         if data == self.train {
-            self.trained.push(digest());
+            let digest = digest();
+            if self.held_out.is_empty() || self.held_out_digests.contains(&digest) {
+                self.trained.push((self.trained_count, digest));
+            }
+            self.trained_count += 1;
         } else if data == self.test {
             let is_whole =
                 row.reading.error.is_none() && self.columns.iter().all(|name| row.object.contains_key(*name));
-            self.held_out.push((is_whole.then(digest), Place::of(row)));
+            let digest = is_whole.then(digest);
+            self.held_out_digests.extend(digest);
+            self.held_out.push((digest, Place::of(row)));
         }
     }
 
     pub fn warning(&self, datasets: &[Data], seen: &[SeenRows]) -> Option<Diagnostic> {
-        let mut untrained = BTreeSet::from_iter(self.held_out.iter().filter_map(|(digest, _)| *digest));
-        for (_, digest) in self.trained.iter().enumerate().filter(|(row, _)| seen[self.train].keeps(*row)) {
+        let mut untrained = self.held_out_digests.clone();
+        for (_, digest) in self.trained.iter().filter(|(row, _)| seen[self.train].keeps(*row)) {
             untrained.remove(digest);
         }
         let is_trained = |digest: u64| !untrained.contains(&digest);

@@ -14,6 +14,7 @@ use super::{Order, batches, permutation};
 pub struct Epochs {
     order: Order,
     rows: usize,
+    kept_rows: usize,
     batch: usize,
     pub filter: RowFilter,
     pub edited: Option<EditedEpoch>,
@@ -56,12 +57,13 @@ impl RowFilter {
 
 impl Epochs {
     pub fn new(order: Order, rows: usize, batch: usize, filter: RowFilter) -> Epochs {
-        Epochs { order, rows, batch, filter, edited: None, latest: RefCell::default() }
+        let kept_rows = rows - filter.mask().iter().filter(|is_kept| !**is_kept).count();
+        Epochs { order, rows, kept_rows, batch, filter, edited: None, latest: RefCell::default() }
     }
 
     /// The number of rows that the filter may keep.
     pub fn kept_rows(&self) -> usize {
-        self.rows - self.filter.mask().iter().filter(|is_kept| !**is_kept).count()
+        self.kept_rows
     }
 
     /// The number of those rows in the rest of the edited epoch.
@@ -82,6 +84,15 @@ impl Epochs {
         let later_epochs = epochs.checked_sub(edited.epoch + 1);
         edited.iteration
             + later_epochs.map_or(0, |later| batches(unused, self.batch) + later * self.batches_per_epoch())
+    }
+
+    /// The batches in these `epochs`, however fast the cursor has passed them. Added rows count from their edit on.
+    pub fn batches(&self, epochs: usize) -> usize {
+        let Some(edited) = self.edited.as_ref().filter(|edited| edited.epoch < epochs) else {
+            return epochs * self.batches_per_epoch();
+        };
+        let passed = batches(edited.cursor * self.kept_rows / self.rows.max(1), self.batch);
+        (passed + self.iterations(epochs) - edited.iteration).min(epochs * self.batches_per_epoch())
     }
 
     /// The rows of the epoch at a cursor, and how many of them have been read.
@@ -184,5 +195,18 @@ impl Epochs {
             (_, Order::Data) => (0..self.rows).collect(),
         };
         latest.get_or_insert_with(|| (epoch, Rc::new(arrange()))).1.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_count_added_rows_from_their_epoch_on() {
+        // Forty rows became sixty in the middle of the second of three epochs.
+        let mut epochs = Epochs::new(Order::Data, 60, 4, RowFilter::AtRunTime(vec![]));
+        epochs.edited = Some(EditedEpoch { epoch: 1, iteration: 15, cursor: 60, unused: (20..60).collect() });
+        assert_eq!(epochs.batches(3), (40 + 60 + 60) / 4);
     }
 }

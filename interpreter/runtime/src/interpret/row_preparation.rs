@@ -1,5 +1,6 @@
 //! Prepares the rows of a run: reads, validates and splits them, applies the step's filter, and only then counts them.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -43,9 +44,13 @@ impl ProgressLines {
 
 /// Reads all datasets, and shows their rows to the `review`.
 pub(super) fn read_tables(job: &Job, resumed: &ResumeState, mut review: Option<&mut RowReview>) -> Result<Vec<Table>> {
+    // With the held-out rows first, the review needs no memory for a training row.
+    let mut datasets = Vec::from_iter(job.graph.data.iter().enumerate());
+    datasets.sort_by_key(|(index, _)| job.graph.loads(Scope::Step).any(|(data, ..)| data.0 as usize == *index));
+
     let mut progress = ProgressLines::new();
-    let mut tables = vec![];
-    for (index, data) in job.graph.data.iter().enumerate() {
+    let mut tables = BTreeMap::new();
+    for (index, data) in datasets {
         let mut rows: usize = 0;
         let mut observe = |row: &Row| {
             let Some(review) = &mut review else { return };
@@ -55,15 +60,16 @@ pub(super) fn read_tables(job: &Job, resumed: &ResumeState, mut review: Option<&
                 progress.update(|| format!("reading `{}`: {rows} so far", data.name));
             }
         };
-        tables.push(rlhf_data::load_observed(
+        let table = rlhf_data::load_observed(
             data,
             Path::new(&job.base),
             Path::new(&job.out),
             resumed.split.as_ref(),
             &mut observe,
-        )?);
+        );
+        tables.insert(index, table.map_err(Fault::from));
     }
-    Ok(tables)
+    tables.into_values().collect()
 }
 
 impl Setup<'_> {
@@ -111,7 +117,7 @@ impl Setup<'_> {
         match (self.graph.schedule, self.epochs.get(&data)) {
             (Schedule::Epochs(count), Some(epochs)) if self.reads_in_order(data) => epochs.iterations(count),
             // Here the cursor may be epochs ahead, so an edit never shortens the run below its epochs.
-            (Schedule::Epochs(count), Some(epochs)) => epochs.iterations(count).max(count * epochs.batches_per_epoch()),
+            (Schedule::Epochs(count), Some(epochs)) => epochs.iterations(count).max(epochs.batches(count)),
             (Schedule::Iterations(count) | Schedule::Epochs(count), _) => count,
         }
     }
