@@ -64,6 +64,10 @@ def broken_later(response, trainer_state):
     assert trainer_state.global_step == 0
     return -3
 
+def broken_at_first(response, trainer_state):
+    assert trainer_state.global_step > 0
+    return -3
+
 def of_messages(completions, prompts, **kwargs):
     return [(turns[0]["role"], prompt[-1]["role"]) == ("assistant", "user") for turns, prompt in zip(completions, prompts)]
 
@@ -215,6 +219,12 @@ class Failures(Colours):
         self.assertEqual(status, 0, output)
         for run in [whole, rlhf.load_run("resumed")]:
             self.assertEqual([(row["reward"], row["greedy"]) for row in run.metrics], [(-3, -3)] * 2)
+
+    def test_failures_before_any_score_get_no_zero(self):
+        words = ["base=./model", "prompts=rows.jsonl", "held=held.jsonl", "steps=2", "batch=2", "limit=8"]
+        run = self.train("remax", *words, "score=reward.py:broken_at_first")
+        self.assertEqual([row["reward"] for row in run.metrics], [None, -3])
+        self.assertEqual([row["held_reward"] for row in run.evals], [None, -3])
 
     def test_failure_of_a_positive_reward_gets_zero(self):
         self.assertEqual(self.rewards("score=reward.py:error", out="run")[0], {0})

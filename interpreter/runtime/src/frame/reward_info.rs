@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use rlhf_graph::{Graph, Node, NodeId, RolloutId, Scope};
+use rlhf_graph::{Graph, Node, NodeId, Reward, RolloutId, Scope};
 use rlhf_workers::reward::{Answers, RewardLogs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -25,24 +25,30 @@ pub struct RewardInfo {
     /// In an evaluation, the positions of the rows on which a call failed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     failed_rows: BTreeSet<usize>,
-    /// The value of `otherwise: worst`.
-    worst: f64,
+    /// The value of `otherwise: worst`; `None` if it is needed, and no call succeeded.
+    worst: Option<f64>,
 }
 
-/// The worst score so far of each reward node, if it is worse than 0. A batch in which every call fails gets it.
+/// The worst score so far of each reward node, or 0 if none was worse. A batch in which every call fails gets it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct WorstScores(BTreeMap<String, f64>);
 
 impl WorstScores {
-    pub fn of(&self, node: &Node) -> f64 {
-        // An evaluation may use the same name, on ranks that never see the step's scores.
-        self.0.get(&node.name).copied().filter(|_| node.scope == Scope::Step).unwrap_or(0.0)
+    /// The score for a batch of failures. Before any other, 0 could be the best one, so the step leaves them unscored.
+    pub fn of(&self, node: &Node, reward: &Reward) -> f64 {
+        match self.0.get(&node.name) {
+            // An evaluation may use the same name, on ranks that never see the step's scores.
+            _ if node.scope != Scope::Step => 0.0,
+            None if reward.may_leave_unscored() => f64::NAN,
+            worst => worst.copied().unwrap_or(0.0),
+        }
     }
 
     /// Adds the scores of an iteration.
     pub fn record(&mut self, graph: &Graph, frame: &Frame) {
-        let infos = frame.reward_info.iter().filter(|(_, info)| info.worst != 0.0);
-        self.merge(WorstScores(infos.map(|(id, info)| (graph.dag.node(*id).name.clone(), info.worst)).collect()));
+        let scores =
+            frame.reward_info.iter().filter_map(|(id, info)| Some((graph.dag.node(*id).name.clone(), info.worst?)));
+        self.merge(WorstScores(scores.collect()));
     }
 
     pub fn merge(&mut self, other: WorstScores) {
@@ -70,7 +76,7 @@ pub type EarlyRewards = HashMap<NodeId, rlhf_base::Result<Answers>>;
 
 impl RewardInfo {
     /// Takes what the calls of a reward have logged.
-    pub fn of(name: String, logged: RewardLogs, scored: Option<ScoredResponses>, worst: f64) -> RewardInfo {
+    pub fn of(name: String, logged: RewardLogs, scored: Option<ScoredResponses>, worst: Option<f64>) -> RewardInfo {
         let mut responses = BTreeMap::new();
         let calls = scored.iter().flat_map(|scored| &scored.responses);
         for (response, extra) in calls.zip(logged.extra) {
@@ -108,7 +114,7 @@ impl Frame {
     pub fn merge_reward_info(&mut self, mut rounds: Vec<Frame>) {
         for (id, mut info) in std::mem::take(&mut rounds[0].reward_info).into_iter().collect::<BTreeMap<_, _>>() {
             let later = rounds.iter().filter_map(|round| round.reward_info.get(&id));
-            info.worst = later.clone().map(|round| round.worst).fold(info.worst, worse);
+            info.worst = later.clone().filter_map(|round| round.worst).chain(info.worst).reduce(worse);
             let mut by_metric = BTreeMap::<String, Vec<f64>>::new();
             for (name, value) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
                 by_metric.entry(name.clone()).or_default().push(*value);
@@ -122,6 +128,11 @@ impl Frame {
     /// The rows of an evaluation on which the reward of a node failed.
     pub fn failed_rows(&self, id: NodeId) -> impl Iterator<Item = usize> {
         self.reward_info.get(&id).into_iter().flat_map(|info| info.failed_rows.iter().copied())
+    }
+
+    /// Whether a node is a reward with `otherwise: worst` that has scored nothing.
+    pub fn lacks_worst_score(&self, id: NodeId) -> bool {
+        self.reward_info.get(&id).is_some_and(|info| info.worst.is_none())
     }
 
     /// The extra data of a response, by the name of the reward.

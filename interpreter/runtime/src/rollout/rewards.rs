@@ -143,7 +143,8 @@ impl<'a> Rewards<'a> {
 
         let workers = self.rewards[reward.0 as usize].workers()?;
         let place = |call: usize| reward_calls::call_name(called[call], count, &rows);
-        let mut scored = workers.settle(answers, called.len(), &place, frame.earlier_worst.of(node))?;
+        let mut scored =
+            workers.settle(answers, called.len(), &place, frame.earlier_worst.of(node, workers.reward()))?;
         if called.len() < count {
             scatter(&mut scored.values, called, count);
             scatter(&mut scored.texts, called, count);

@@ -126,8 +126,8 @@ pub struct Scored {
     pub warning: Option<Diagnostic>,
     /// The positions of the calls that failed, ascending.
     pub failed_calls: Vec<usize>,
-    /// The value of `otherwise: worst` in this batch; 0 for any other `otherwise`.
-    pub worst: f64,
+    /// The value of `otherwise: worst`, which is unknown if no call succeeded; 0 for any other `otherwise`.
+    pub worst: Option<f64>,
 }
 
 impl RewardWorkers {
@@ -296,7 +296,8 @@ impl RewardWorkers {
             CallResult::Value(score) => Some(*score),
             _ => None,
         });
-        let substitute = Substitute::among(&self.reward, &Vec::from_iter(scores), earlier_worst);
+        let scores = Vec::from_iter(scores);
+        let substitute = Substitute::among(&self.reward, &scores, earlier_worst);
         let mut values = vec![substitute.value; count];
 
         let mut failures = vec![];
@@ -339,7 +340,8 @@ impl RewardWorkers {
         }
 
         let failed = failures.len() as f64 / count.max(1) as f64;
-        let worst = if self.reward.options.fails_as_worst { substitute.value } else { 0.0 };
+        let worst =
+            if self.reward.options.fails_as_worst { scores.first().map(|_| substitute.value) } else { Some(0.0) };
         Ok(Scored { values, texts, logs, failed, warning, failed_calls, worst })
     }
 

@@ -10,7 +10,8 @@ pub(super) struct Substitute {
 }
 
 impl Substitute {
-    /// The substitute beside the `scores` of the calls that succeeded. Without any, `worst` is that of earlier batches.
+    /// The substitute beside the `scores` of the calls that succeeded. Without any, `worst` is that of earlier batches,
+    /// which may be NaN to leave the responses unscored.
     pub fn among(reward: &Reward, scores: &[f64], earlier_worst: f64) -> Substitute {
         let declared = reward.otherwise.as_ref().and_then(Const::number).unwrap_or(0.0);
         // Under a negative weight, the highest score is the worst.
@@ -29,6 +30,7 @@ impl Substitute {
     /// The end of the warning about failed calls.
     pub fn describe(&self, reward: &Reward, declared: &Const) -> String {
         match self.outranked {
+            0 if self.value.is_nan() => "left unscored, since there is no worst score yet".into(),
             0 if declared.number().is_some_and(|declared| declared != self.value) => {
                 format!("the worst score, {}, used", rlhf_graph::display::number::number(self.value))
             }

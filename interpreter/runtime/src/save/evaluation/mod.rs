@@ -101,9 +101,15 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
         }
         add_columns(setup, scope, data, &mut rows)?;
 
-        statistics::count_prompts_once(&rows, &mut frame.metrics);
-        for warning in statistics::add_pass_at_k(graph.pass_at_k_metrics(eval), &mut rows, &mut frame.metrics) {
-            setup.warn_once(warning);
+        let mut warnings = statistics::count_prompts_once(graph, eval, &rows, &mut frame.metrics);
+        warnings.extend(statistics::add_pass_at_k(graph.pass_at_k_metrics(eval), &mut rows, &mut frame.metrics));
+        warnings.into_iter().for_each(|warning| setup.warn_once(warning));
+
+        // Without any score, there is no worst one to stand in.
+        for metric in graph.evals[eval].metrics.iter().filter(|metric| all_failed(&rows, &metric.name)) {
+            if reads_only_failures(graph, metric.expr, frame) {
+                frame.metrics.insert(metric.name.clone(), None);
+            }
         }
         if rows.len() > MAX_ROWS {
             let message = format!("the gain covers the first {MAX_ROWS} of {} evaluated rows and samples", rows.len());
@@ -144,6 +150,14 @@ impl Saver<'_> {
 pub(super) fn all_failed(rows: &[EvalRow], metric: &str) -> bool {
     let mut measured = rows.iter().filter(|row| row.metrics.contains_key(metric)).peekable();
     measured.peek().is_some() && measured.all(|row| row.has_failed(metric))
+}
+
+/// Whether a metric reads a reward with `otherwise: worst` that has scored nothing.
+fn reads_only_failures(graph: &Graph, metric: ExprRef, frame: &Frame) -> bool {
+    graph.unfolded(metric).into_iter().any(|part| match graph.expr(part).op {
+        Op::Value(value) => graph.node_of(value).is_some_and(|node| frame.lacks_worst_score(node)),
+        _ => false,
+    })
 }
 
 /// Gives the rows with responses the cells that rewards take, and the declared ones that are neither prompts nor messages.

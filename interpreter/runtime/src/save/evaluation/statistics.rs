@@ -1,7 +1,7 @@
 //! The figures of an evaluation that follow from its rows: means by source, pass@k, and errors over distinct prompts.
 
 use indexmap::{IndexMap, IndexSet};
-use rlhf_graph::Metric;
+use rlhf_graph::{Graph, Metric, Op, Reduce, Unary};
 use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
 use rlhf_plan::job::{Report, STANDARD_ERROR};
 
@@ -31,22 +31,40 @@ pub fn add_source_means(setup: &Setup, rows: &[EvalRow], report: &mut Report) {
     }
 
     for (source, rows) in by_source {
-        let means = names.iter().filter_map(|name| Some((name.to_string(), mean(&rows, name)?)));
+        let logged = names.iter().filter(|name| report.metrics.get(**name) != Some(&None));
+        let means = logged.filter_map(|name| Some((name.to_string(), mean(&rows, name)?)));
         report.sources.insert(source.into(), means.collect());
     }
 }
 
-/// Corrects a logged standard error that has counted the copies of a prompt as independent rows.
-///
-/// Its formula is inlined, so the metric that it belongs to is recognised by its value.
-pub(super) fn count_prompts_once(rows: &[EvalRow], metrics: &mut Metrics) {
-    let logged_errors = metrics.iter_mut().filter(|(name, error)| name.contains(STANDARD_ERROR) && **error > Some(0.0));
-    for (_, logged) in logged_errors {
+/// Corrects the logged standard errors that have counted the copies of a prompt as independent rows. An error belongs to
+/// the metric whose rows give its value. Returns a warning for each that belongs to none.
+pub(super) fn count_prompts_once(graph: &Graph, eval: usize, rows: &[EvalRow], metrics: &mut Metrics) -> Vec<Fault> {
+    let mut warnings = vec![];
+    for Metric { name, span, .. } in graph.evals[eval].metrics.iter().filter(|metric| is_error(graph, metric)) {
+        let Some(logged) = metrics.get_mut(name).filter(|error| **error > Some(0.0)) else { continue };
         let mut names = rows.iter().take(1).flat_map(|row| row.metrics.keys());
         if let Some(deviations) = names.find_map(|name| deviations_of_prompts(rows, name, (*logged)?)) {
             *logged = standard_error(&deviations);
+        } else if by_prompt(&Vec::from_iter(rows)).len() < rows.len() {
+            let message = format!("if `{name}` is a margin of error, it is too small: it counts each copy of a prompt");
+            let help = "log `standard_error(x, ROWS)` by itself, beside `mean(x)`; that counts each prompt once";
+            warnings.push(Fault::new(message).help(help).at(*span));
         }
     }
+    warnings
+}
+
+/// Whether a metric is called a standard error, or has the square root of a count as one does.
+fn is_error(graph: &Graph, metric: &Metric) -> bool {
+    let roots = graph
+        .unfolded(metric.expr)
+        .into_iter()
+        .filter(|id| graph.expr(*id).op == Op::Unary(Unary::Sqrt) && graph.expr(*id).ty.axes.is_empty());
+    let mut operands = roots.flat_map(|root| graph.unfolded(root)).map(|id| graph.expr(id));
+    metric.name.contains(STANDARD_ERROR)
+        || operands
+            .any(|expr| matches!(expr.op, Op::Len(_) | Op::Reduce { op: Reduce::Count, .. }) && expr.ty.axes.is_empty())
 }
 
 /// Adds pass@k of these metrics where every problem of a source was sampled n times: for k = 2, 4, 8, … and n. The first
