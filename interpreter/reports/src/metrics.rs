@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use rlhf_graph::HELD_MEASURE;
 use rlhf_plan::job::{Report, is_shown};
 
+use crate::health::is_health_sign;
 use crate::run::Run;
 use crate::summary::Summary;
 
@@ -85,7 +86,7 @@ impl Series {
         let is_keyword = |word: &str| keywords.iter().any(|k| word.eq_ignore_ascii_case(k));
         // Without any reports, `is_shown` is false exactly for failure rates.
         let is_failure_rate = !is_shown(&self.name, []);
-        !is_failure_rate && words(&self.name).any(is_keyword)
+        !is_failure_rate && !is_health_sign(&self.name) && words(&self.name).any(is_keyword)
     }
 }
 
@@ -105,7 +106,7 @@ fn ranked(run: &Run, phase: Phase) -> Vec<Series> {
     let measure = metrics.iter().position(|s| s.name == HELD_MEASURE);
     let main = measure
         .or_else(|| find_by_topic(&metrics, REWARD))
-        .or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH)));
+        .or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH) && !is_health_sign(&s.name)));
     if let Some(main) = main {
         metrics[..=main].rotate_right(1);
     }

@@ -13,7 +13,7 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{batch, calls, curve, diagnostics, held_out, inputs, recorded, results, timeline};
+use crate::{batch, calls, curve, diagnostics, health, held_out, inputs, recorded, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -30,6 +30,7 @@ pub fn report_page(run: &Run) -> String {
         results::setup(runs),
         diagnostics::of_run(run),
         cards(run, &shown),
+        health_curves(run),
         held_out::by_source(run),
         held_out::section(&run.held_out),
         batch::sections(&run.batches),
@@ -93,6 +94,18 @@ fn legend(run: &Run) -> String {
     document::legend(&[evals, steps].concat())
 }
 
+/// The signs of health, and the shares of failed rewards.
+fn health_curves(run: &Run) -> String {
+    let (leading, others) = series(run);
+    let signs = Vec::from_iter(leading.iter().chain(&others).filter(|series| health::is_in_section(&series.name)));
+    let Some(iterations) = iterations(&[run]).filter(|_| !signs.is_empty()) else { return String::new() };
+
+    let figures =
+        String::from_iter(signs.iter().map(|sign| curve::figure(sign, iterations, &[], curve::SMALL_FIGURE_MARGIN)));
+    let note = health::note(signs.iter().map(|sign| sign.name.as_str()));
+    section("Health", &note, &format!("<div class=\"others\">\n{figures}</div>\n"))
+}
+
 /// The metrics that the results do not show: the headline ones, then all others, smaller.
 fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let (leading, others) = series(run);
@@ -104,7 +117,7 @@ fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let marks = if marks.len() > MARKS { &[] } else { &marks[..] };
 
     let figures = |class: &str, group: &[Series], left_margin: f64| {
-        let figures = group.iter().filter(|s| !metrics::is_among(s, shown));
+        let figures = group.iter().filter(|s| !metrics::is_among(s, shown) && !health::is_in_section(&s.name));
         let figures: String = figures.map(|s| curve::figure(s, iterations, marks, left_margin)).collect();
         if figures.is_empty() { figures } else { format!("<div class=\"{class}\">\n{figures}</div>\n") }
     };

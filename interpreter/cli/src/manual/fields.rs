@@ -64,6 +64,8 @@ fn manual_documents_every_automatic_metric() {
 
     let mut names: Vec<String> = names.iter().map(|name| format!("MODEL.{name}")).collect();
     names.extend([FAILED, UNSCORED, "retried/CAUSE", "unasked"].map(|name| format!("NAME/{name}")));
+    let signs = captures(r#""(\w+)""#, &read("interpreter/runtime/src/interpret/sampling_health.rs"));
+    names.extend(signs.iter().map(|name| format!("CALL.{name}")));
     let refill = read("interpreter/runtime/src/interpret/refill.rs");
     names.push(format!("AXIS.{}", between(&refill, "format!(\"{}.", "\"")));
     assert_rows("Automatic metrics", &names);

@@ -197,7 +197,7 @@ pub fn evaluation(report: &Report) -> String {
 
 /// Whether the program logs a metric itself, rather than training adding it.
 pub fn is_program_metric(name: &str) -> bool {
-    !AUTOMATIC_SUFFIXES.iter().any(|ending| name.ends_with(ending))
+    !AUTOMATIC_SUFFIXES.iter().any(|ending| name.ends_with(ending)) && !rlhf_reports::is_health_sign(name)
 }
 
 #[cfg(test)]

@@ -201,6 +201,14 @@ pub fn eval_kept(graph: &Graph, root: ExprRef, env: &mut Env) -> Result<Value> {
     Ok(value)
 }
 
+/// Evaluates several scalars, and what they share only once.
+pub(crate) fn eval_numbers(graph: &Graph, roots: &[ExprRef], env: &Env) -> Result<Vec<f64>> {
+    let mut evaluation = Evaluation::new(graph, env, roots, &HashMap::new());
+    evaluation.run()?;
+    let number = |root: &ExprRef| evaluation.memo[root.0 as usize].as_ref().map_or(Ok(f64::NAN), Value::as_f64);
+    roots.iter().map(number).collect()
+}
+
 fn eval_with_shapes(graph: &Graph, root: ExprRef, env: &Env) -> Result<(Value, Shapes)> {
     let mut evaluation = Evaluation::new(graph, env, &[root], &HashMap::new());
     evaluation.run()?;

@@ -185,6 +185,11 @@ impl Response {
 }
 
 impl ResponseInfo {
+    /// Whether the `limit` of tokens has ended it. An episode is also unfinished when it runs out of turns.
+    pub fn is_truncated(&self, limit: usize) -> bool {
+        !self.finished && self.tokens + self.env_tokens >= limit
+    }
+
     /// The metadata of a response, without its identity and slot. An episode has its own `finished` flag.
     pub fn of(response: &Response, finished: bool) -> Result<ResponseInfo> {
         let mut hasher = DefaultHasher::new();

@@ -17,6 +17,7 @@ mod refill;
 mod row_filter;
 mod row_preparation;
 mod row_usage;
+mod sampling_health;
 mod schedule;
 mod scored_thoughts;
 mod shutdown;

@@ -40,8 +40,7 @@ impl TruncationCounts {
             window.iterations += 1;
             for response in rollout.infos.iter().filter(|response| response.tokens > response.given) {
                 window.responses += 1;
-                // An episode is also unfinished when it runs out of turns.
-                window.truncated += usize::from(!response.finished && response.tokens + response.env_tokens >= limit);
+                window.truncated += usize::from(response.is_truncated(limit));
             }
 
             let is_full = window.iterations >= WINDOW_ITERATIONS || window.responses >= WINDOW_RESPONSES;

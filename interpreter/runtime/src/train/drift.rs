@@ -123,7 +123,7 @@ impl OwnSamples {
 }
 
 /// Whether a call's responses have their log-probabilities. Rescoring is skipped if the program does not read them.
-fn has_sampled_logp(graph: &Graph, kind: &NodeKind) -> bool {
+pub fn has_sampled_logp(graph: &Graph, kind: &NodeKind) -> bool {
     !kind.needs_rescoring() || kind.rollout().is_some_and(|rollout| graph.reads(rollout, Member::Logp))
 }
 

@@ -15,6 +15,7 @@ use tch::{Kind, Tensor};
 
 use super::drift::{Drift, OwnSamples};
 use super::local_loss::LocalLoss;
+use super::loss_health::LossHealth;
 use super::merged_forward::{ForwardOutputs, GradSource, MergedForward, OutputGradients};
 use super::micro_batches::Batching;
 use super::shares::Shares;
@@ -232,6 +233,7 @@ impl Loss<'_> {
             metrics,
             routing: RoutingMetrics::default(),
             drift: self.drift(outputs),
+            health: LossHealth::measure(graph, train, env)?,
             differentiated: outputs.iter().map(|(_, computed)| computed.outputs.count()).sum(),
         })
     }

@@ -1,9 +1,11 @@
 //! The metrics of a `train` node, as a list in a fixed order so that ranks can send it: the block's own metrics, then loss,
-//! gradient norm, learning rate, MoE balance and routing drift, skipped updates and drift. NaN stands for no value.
+//! gradient norm, learning rate, MoE balance and routing drift, skipped updates, drift, clipped share and explained
+//! variance. NaN stands for no value.
 
 use rlhf_graph::{Graph, Train};
 
 use super::drift::OwnSamples;
+use super::loss_health::{LossHealth, LossProbes};
 use super::step::Update;
 use crate::frame::Frame;
 
@@ -15,6 +17,7 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
     };
     let declared = (0..train.metrics.len()).map(|i| mean(&|u| u.metrics[i]));
     let drift = updates.first().and_then(|first| first.drift);
+    let health = updates.iter().map(|update| update.health).fold(LossHealth::default(), LossHealth::plus);
     let built_in = [
         mean(&|u| u.loss),
         mean(&|u| u.grad_norm),
@@ -23,6 +26,8 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
         updates.first().and_then(|first| first.routing.drift).unwrap_or(f64::NAN),
         skipped.map_or(f64::NAN, |count| count as f64),
         drift.map_or(f64::NAN, |drift| drift.mean),
+        health.clipped_share(),
+        health.explained_variance(),
     ];
     declared.chain(built_in).collect()
 }
@@ -30,7 +35,7 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
 /// Logs the list in a frame. An MoE metric or a count of skipped updates without a value is left out.
 pub fn record(graph: &Graph, train: &Train, numbers: &[f64], frame: &mut Frame) {
     let finite = numbers.iter().map(|x| x.is_finite().then_some(*x));
-    let mut named = names(graph, train).into_iter().zip(finite);
+    let mut named = names(graph, train).into_iter().zip(finite).filter_map(|(name, value)| Some((name?, value)));
     let declared = named.by_ref().take(train.metrics.len());
     frame.metrics.extend(declared);
     let is_shown = |(name, value): &(String, Option<f64>)| {
@@ -45,17 +50,20 @@ pub fn recorded(graph: &Graph, train: &Train, frame: &Frame) -> Vec<f64> {
         let logged = frame.metrics.get(&name).or(frame.late_metrics.get(&name));
         logged.copied().flatten().unwrap_or(f64::NAN)
     };
-    names(graph, train).into_iter().map(number).collect()
+    names(graph, train).into_iter().map(|name| name.map_or(f64::NAN, number)).collect()
 }
 
-/// The names of the list's entries.
-fn names(graph: &Graph, train: &Train) -> Vec<String> {
+/// The names of the list's entries; `None` for one that this block cannot have.
+fn names(graph: &Graph, train: &Train) -> Vec<Option<String>> {
     let model = &graph.model(train.model).name;
-    let drift = OwnSamples::of(graph, train).map(|_| "drift");
-    let built_in = ["loss", "grad_norm", "lr", "balance", "routing_drift", "skipped"]
-        .into_iter()
-        .chain(drift)
-        .map(|what| format!("{model}.{what}"));
-    let declared = train.metrics.iter().map(|m| m.name.clone());
-    declared.chain(built_in).collect()
+    let probes = LossProbes::of(graph, train);
+    let optional = [
+        OwnSamples::of(graph, train).map(|_| "drift"),
+        probes.clips.first().map(|_| "clipped"),
+        probes.regression.map(|_| "explained_variance"),
+    ];
+    let built_in =
+        ["loss", "grad_norm", "lr", "balance", "routing_drift", "skipped"].map(Some).into_iter().chain(optional);
+    let declared = train.metrics.iter().map(|m| Some(m.name.clone()));
+    declared.chain(built_in.map(|what| Some(format!("{model}.{}", what?)))).collect()
 }

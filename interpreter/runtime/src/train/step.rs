@@ -6,6 +6,7 @@ use rlhf_kernels::cuda::nvtx;
 
 use super::drift::Drift;
 use super::loss::forward_backward;
+use super::loss_health::LossHealth;
 use crate::expr::Env;
 use crate::fault::{Fault, Result};
 use crate::frame::Rollout;
@@ -23,6 +24,7 @@ pub struct Update {
     pub routing: RoutingMetrics,
     /// The drift from sampling before the step, where a rollout is the model's own.
     pub drift: Option<Drift>,
+    pub health: LossHealth,
     /// The number of model outputs that the loss was differentiated at, with repeats. It measures the loss's cost on
     /// the host.
     pub differentiated: usize,

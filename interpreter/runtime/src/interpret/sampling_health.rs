@@ -1,0 +1,60 @@
+//! The signs of health of the step's `generate` calls: entropy, truncated responses, and groups of equal rewards.
+
+use rlhf_comm::Combine;
+use rlhf_graph::{AxisSize, Graph, NodeKind, Sampling, Scope};
+use rlhf_plan::needs;
+use tch::Tensor;
+
+use crate::fault::Result;
+use crate::frame::{Frame, Rollout};
+use crate::train::has_sampled_logp;
+use crate::value::Shapes;
+
+/// Logs them as `CALL.entropy` and so on. Collective over the section.
+pub fn log(graph: &Graph, frame: &mut Frame) -> Result<()> {
+    for node in graph.order(Scope::Step).into_iter().map(|id| graph.dag.node(id)) {
+        let NodeKind::Generate { rollout: id, sampling, .. } = &node.kind else { continue };
+        let Some(rollout) = frame.rollouts.get(id) else { continue };
+
+        let mut signs = vec![];
+        if sampling.temperature > 0.0 && has_sampled_logp(graph, &node.kind) {
+            let name = if samples_all_tokens(sampling) { "entropy" } else { "surprisal" };
+            signs.push((name, mean_surprisal(rollout, &frame.env.shapes)));
+        }
+        if let AxisSize::Ragged(limit) = graph.axis(graph.rollout(*id).tokens).size {
+            signs.push(("truncated", share(rollout.infos.iter().map(|response| response.is_truncated(limit)))));
+        }
+        if rollout.group > 1
+            && let Some(rewards) = needs::reward(graph, *id).and_then(|value| frame.env.values.get(&value))
+        {
+            signs.push(("tied_groups", share(rewards.numbers()?.chunks(rollout.group).map(is_tied))));
+        }
+
+        let named = signs.into_iter().map(|(sign, x)| (format!("{}.{sign}", node.name), x.is_finite().then_some(x)));
+        frame.late_metrics.extend(named);
+    }
+    Ok(())
+}
+
+/// Whether tokens come from the model's whole distribution. Only then does their surprisal estimate its entropy.
+fn samples_all_tokens(sampling: &Sampling) -> bool {
+    sampling.top_p.is_none_or(|p| p >= 1.0) && sampling.top_k.is_none() && sampling.min_p.is_none_or(|p| p <= 0.0)
+}
+
+/// The mean of −log p over the sampled tokens of all ranks, in nats.
+fn mean_surprisal(rollout: &Rollout, shapes: &Shapes) -> f64 {
+    let logp = rollout.own().flat_map(|(_, response)| response.logp.iter().skip(response.given));
+    let sums = logp.fold([0.0; 2], |[sum, tokens], logp| [sum - f64::from(*logp), tokens + 1.0]);
+    let sums = shapes.all_reduce(&Tensor::from_slice(&sums), Combine::Sum);
+    sums.double_value(&[0]) / sums.double_value(&[1])
+}
+
+fn is_tied(rewards: &[f64]) -> bool {
+    let mut scored = rewards.iter().filter(|reward| !reward.is_nan());
+    scored.next().is_none_or(|first| scored.all(|reward| reward == first))
+}
+
+fn share(flags: impl ExactSizeIterator<Item = bool>) -> f64 {
+    let count = flags.len();
+    flags.filter(|flag| *flag).count() as f64 / count as f64
+}
