@@ -1,13 +1,18 @@
 //! The command line's directories, and atomic file writes.
 
 use std::fs::Permissions;
-use std::io::Write;
+use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Writes a file atomically; several processes may do so at once. An existing file keeps its permissions. A link
 /// is replaced, not followed.
 pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    put_from(path, bytes)
+}
+
+/// [`put`] for a stream.
+pub fn put_from(path: &Path, mut contents: impl Read) -> std::io::Result<()> {
     // Unlike `tempfile_in`, this keeps the errno of a failure, and lets the user's umask decide the permissions.
     let mut temporary = tempfile::Builder::new().make_in(parent(path), |name| std::fs::File::create_new(name))?;
     if let Some(old) = path.symlink_metadata().ok().filter(|old| old.is_file()) {
@@ -15,7 +20,7 @@ pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
         let _ = temporary.as_file().set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));
     }
 
-    temporary.as_file_mut().write_all(bytes)?;
+    std::io::copy(&mut contents, temporary.as_file_mut())?;
     temporary.as_file().sync_all()?;
     temporary.persist(path)?;
     Ok(())

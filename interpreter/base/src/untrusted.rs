@@ -1,18 +1,25 @@
 //! File access in an untrusted folder, such as a run directory, where a name may be a symlink, a pipe or a device.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// Reads a regular file; anything else might never end. Invalid UTF-8, as at the end of a truncated line, is replaced.
-pub fn read(path: &Path) -> io::Result<String> {
+/// Opens a regular file; anything else might never end.
+pub fn open(path: &Path) -> io::Result<File> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a file"));
     }
-    let text = String::from_utf8(fs::read(path)?);
+    File::open(path)
+}
+
+/// Reads a regular file. Invalid UTF-8, as at the end of a truncated line, is replaced.
+pub fn read(path: &Path) -> io::Result<String> {
+    let mut bytes = vec![];
+    open(path)?.read_to_end(&mut bytes)?;
+    let text = String::from_utf8(bytes);
     Ok(text.unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 

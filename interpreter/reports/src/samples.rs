@@ -96,14 +96,22 @@ impl FromIterator<Sample> for Samples {
 
             let is_same_iteration = |list: &[Sample]| list.first().is_none_or(|s| s.iteration == sample.iteration);
             if is_same_iteration(&kept.first) {
-                kept.first.push(sample);
+                push_bounded(&mut kept.first, sample);
             } else if is_same_iteration(&kept.last) {
-                kept.last.push(sample);
+                push_bounded(&mut kept.last, sample);
             } else {
                 kept.last = vec![sample];
             }
         }
         kept
+    }
+}
+
+/// Adds a sample to those of its iteration, up to a number that four calls log.
+fn push_bounded(kept: &mut Vec<Sample>, sample: Sample) {
+    const MAX_PER_ITERATION: usize = 256;
+    if kept.len() < MAX_PER_ITERATION {
+        kept.push(sample);
     }
 }
 

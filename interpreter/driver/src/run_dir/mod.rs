@@ -9,6 +9,7 @@ pub(crate) mod failed_plan;
 pub(crate) mod forecast_inputs;
 pub(crate) mod inputs;
 pub(crate) mod lock;
+mod log_files;
 pub(crate) mod manifest;
 pub mod model_card;
 pub mod prompting;
@@ -62,14 +63,13 @@ impl RunDir {
 
     /// Reads the metrics logged so far; fails if the run has not begun. A line that a killed run left incomplete is skipped.
     pub fn metrics(&self) -> Result<Metrics> {
-        let (steps, evals) = MetricsLine::steps_and_evals(self.metrics_text()?.lines());
+        let (steps, evals) = MetricsLine::steps_and_evals(self.metrics_lines()?);
         Ok(Metrics { steps, evals })
     }
 
     /// Reads the logged responses, one JSON object each. A program that samples nothing has none.
     pub fn samples(&self) -> Vec<Value> {
-        let text = self.read(job::SAMPLES).unwrap_or_default();
-        text.lines().flat_map(serde_json::from_str).collect()
+        self.lines(job::SAMPLES).flat_map(|line| serde_json::from_str(&line)).collect()
     }
 
     /// Reads the warnings and errors of all launches of the run.
@@ -102,7 +102,7 @@ impl RunDir {
     /// Reads everything that `rlhf report` draws.
     #[doc(hidden)]
     pub fn report(&self) -> Result<rlhf_reports::Run> {
-        let mut run = self.report_with(&self.read(job::SAMPLES).unwrap_or_default())?;
+        let mut run = self.report_with(self.lines(job::SAMPLES))?;
         run.batches = batches::latest(&self.path);
         run.held_out = self.held_out(&run);
         Ok(run)
@@ -145,7 +145,7 @@ impl RunDir {
     /// Reads the metrics, and compares the stored evaluations.
     #[doc(hidden)]
     pub fn evaluations(&self) -> Option<rlhf_reports::Run> {
-        let run = rlhf_reports::Run::read("", self.metrics_text().ok()?.lines(), [""; 0]);
+        let run = rlhf_reports::Run::read("", self.metrics_lines().ok()?, [""; 0]);
         Some(rlhf_reports::Run { held_out: self.held_out(&run), ..run })
     }
 
@@ -156,13 +156,12 @@ impl RunDir {
 
     /// Reads what [`RunDir::report`] does, except for the responses.
     pub(crate) fn results(&self) -> Result<rlhf_reports::Run> {
-        self.report_with("")
+        self.report_with(std::iter::empty())
     }
 
-    fn report_with(&self, samples: &str) -> Result<rlhf_reports::Run> {
+    fn report_with(&self, samples: impl Iterator<Item = String>) -> Result<rlhf_reports::Run> {
         let name = self.path.display().to_string();
-        let metrics = self.metrics_text()?;
-        let mut run = rlhf_reports::Run::read(&name, metrics.lines(), samples.lines());
+        let mut run = rlhf_reports::Run::read(&name, self.metrics_lines()?, samples);
         run.forecast = self.json(job::FORECAST).ok().filter(Forecast::is_sound);
 
         if let Some(graph) = self.graph() {
@@ -227,8 +226,13 @@ impl RunDir {
         untrusted::read(&self.path.join(name))
     }
 
-    fn metrics_text(&self) -> Result<String> {
-        self.read(job::METRICS).map_err(|e| {
+    /// The lines of a log that the run may lack.
+    pub(crate) fn lines(&self, name: &str) -> impl Iterator<Item = String> + use<> {
+        log_files::lines(&self.path.join(name)).into_iter().flatten()
+    }
+
+    fn metrics_lines(&self) -> Result<impl Iterator<Item = String>> {
+        log_files::lines(&self.path.join(job::METRICS)).map_err(|e| {
             Error::failed(
                 format!("`{}` is not a run directory: {}: {e}", self.path.display(), job::METRICS),
                 "name a run's directory, such as runs/grpo-1",

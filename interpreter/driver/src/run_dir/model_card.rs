@@ -9,6 +9,7 @@ use rlhf_base::{disk, files, untrusted};
 use rlhf_checkpoint::files::has_image_processor;
 use rlhf_hub::{RepoId, RepoKind};
 use rlhf_lang::graph::{DataFormat, Graph, ModelId, ModelKind};
+use rlhf_plan::job::METRICS;
 use rlhf_reports::{Phase, Run, Score, short_name, summaries};
 use serde_json::{Value as Json, json};
 
@@ -34,8 +35,7 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let program = dir.program().map_err(|_| unreadable())?;
     let graph = program.compile().graph.ok_or_else(unreadable)?;
 
-    let metrics = dir.metrics_text().unwrap_or_default();
-    let mut run = Run::read("", metrics.lines(), [""; 0]);
+    let mut run = Run::read("", dir.lines(METRICS), [""; 0]);
     for reports in [&mut run.steps, &mut run.evals] {
         reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
     }

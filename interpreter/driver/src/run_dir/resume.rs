@@ -1,10 +1,9 @@
 //! The resume state of a run directory: reading, recovering and removing it.
 
-use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 use rlhf_base::save_index::{SaveIndex, damaged};
-use rlhf_base::{disk, eval_rows, untrusted};
+use rlhf_base::{eval_rows, untrusted};
 use rlhf_lang::graph::{Const, Graph, Schedule};
 use rlhf_plan::job::{
     END_STATE, JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES, STAGING, STATE,
@@ -13,7 +12,7 @@ use rlhf_plan::placement::Placement;
 use serde::Deserialize;
 
 use super::manifest::Manifest;
-use super::{RunDir, lock, unreadable};
+use super::{RunDir, lock, log_files, unreadable};
 use crate::{Error, Program, Result};
 
 /// A run as of its last save.
@@ -148,30 +147,16 @@ impl StoredRun {
     /// Drops the metrics, samples and rows logged after the last save. Returns the remaining iterations and evaluations.
     pub fn rewind(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
         eval_rows::remove_from(&self.dir, self.first_unfinished_iteration())?;
-        self.trim(SAMPLES)?;
-        let metrics = self.trim(METRICS)?;
-        Ok(MetricsLine::steps_and_evals(metrics.lines()))
-    }
 
-    /// Removes the lines after the last save from a log, and returns the rest.
-    fn trim(&self, name: &str) -> std::io::Result<String> {
-        let path = self.dir.join(name);
-        let text = match untrusted::read(&path) {
-            // A run on given responses has no samples.
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(String::new()),
-            read => read?,
-        };
-
-        // A killed run may leave a truncated last line.
-        let is_saved = |line: &&str| match LineStamp::of(line) {
+        let is_saved = |line: &str| match LineStamp::of(line) {
             Some(LineStamp { iteration, kind }) if kind == "eval" && !self.evaluated => iteration < self.iteration,
             Some(LineStamp { iteration, .. }) => iteration <= self.iteration,
             None => false,
         };
-        let kept = text.lines().filter(is_saved).map(|line| format!("{line}\n"));
-        let kept: String = kept.collect();
-        disk::put(&path, kept.as_bytes())?;
-        Ok(kept)
+        for log in [SAMPLES, METRICS] {
+            log_files::truncate(&self.dir.join(log), is_saved)?;
+        }
+        Ok(MetricsLine::steps_and_evals(log_files::lines(&self.dir.join(METRICS)).into_iter().flatten()))
     }
 }
 

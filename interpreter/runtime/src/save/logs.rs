@@ -6,22 +6,30 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{owner, secrets, untrusted};
-use rlhf_plan::job::{METRICS, MetricsLine, Report, SAMPLES};
+use rlhf_graph::display::number;
+use rlhf_plan::job::{Event, METRICS, MetricsLine, Report, SAMPLES};
 use rlhf_text::Message;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::events;
 use crate::fault::{Fault, Result};
 use crate::frame::EpisodeEnd;
 
 /// The limit on the lines that are buffered while the disk is full. Later lines are dropped.
 const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 
+/// Once `samples.jsonl` has this size, an iteration adds only its first response, and more up to [`LATER_SAMPLE_BYTES`].
+const ALL_SAMPLES_BYTES: u64 = 256_000_000;
+const LATER_SAMPLE_BYTES: usize = 128_000;
+
 /// The files of a run directory that this rank writes.
 pub struct RunLogs {
     metrics: Log,
     samples: Log,
+    /// Whether the user has been told that samples are left out.
+    is_thinning: bool,
     /// A lock that keeps others from resuming the run, even when this rank's parent is gone.
     _lock: File,
 }
@@ -94,7 +102,7 @@ impl RunLogs {
         let metrics = log(METRICS);
         // A run on given responses has no samples, but every run has metrics.
         untrusted::append(&metrics.path).map_err(|e| cannot_write(&metrics.path, &e))?;
-        Ok(RunLogs { metrics, samples: log(SAMPLES), _lock: lock })
+        Ok(RunLogs { metrics, samples: log(SAMPLES), is_thinning: false, _lock: lock })
     }
 
     /// Appends a line to `metrics.jsonl`. `kind` is `step` or `eval`.
@@ -103,9 +111,22 @@ impl RunLogs {
         self.samples.flush().and(self.metrics.flush())
     }
 
-    /// Adds a line of JSON for `samples.jsonl`, which is written with the metrics of its iteration.
-    pub fn sample(&mut self, line: &str) {
-        self.samples.push(line)
+    /// Adds an iteration's lines for `samples.jsonl`, which are written with its metrics.
+    pub fn samples(&mut self, lines: &[String]) {
+        let is_large = self.samples.path.metadata().is_ok_and(|file| file.len() >= ALL_SAMPLES_BYTES);
+        let mut total_bytes = 0;
+        for (index, line) in lines.iter().enumerate() {
+            total_bytes += line.len();
+            if !is_large || index == 0 || total_bytes <= LATER_SAMPLE_BYTES {
+                self.samples.push(line);
+            } else if !std::mem::replace(&mut self.is_thinning, true) {
+                let size = number::bytes(ALL_SAMPLES_BYTES);
+                let later = LATER_SAMPLE_BYTES / 1000;
+                let text =
+                    format!("logs  {SAMPLES} is over {size}, so it keeps only the first {later} kB of each iteration");
+                events::emit(Event::Note { text });
+            }
+        }
     }
 
     /// Syncs all lines so far to the disk. A run that resumes does not write them again.

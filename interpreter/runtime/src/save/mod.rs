@@ -150,7 +150,7 @@ impl<'a> Saver<'a> {
     pub fn log_samples(&mut self, lines: &[String], lengths: &RunLengths) {
         if let Some(logs) = &mut self.logs {
             lengths::write(self.setup, lengths);
-            lines.iter().for_each(|line| logs.sample(line));
+            logs.samples(lines);
         }
     }
 
