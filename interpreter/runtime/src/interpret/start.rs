@@ -73,6 +73,7 @@ impl<'a> Rank<'a> {
         if let Device::Cuda(ordinal) = device {
             rlhf_workers::process::gpu::share_with_children(ordinal, tch::Cuda::device_count() as usize);
         }
+        rlhf_workers::reward::LAUNCH_ID.get_or_init(|| writers.token);
         let mut rewards = StartingRewards::new(job, world.rank());
 
         let mut review = (world.rank() == 0).then(|| RowReview::new(&job.graph));

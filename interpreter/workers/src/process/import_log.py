@@ -6,11 +6,15 @@ import importlib.machinery
 import json
 import os
 import sysconfig
-import time
 from pathlib import Path
 from typing import Any
 
+from .pinned_code import PinnedCode
+
 MAX_RECORDED = 2000
+
+# Set in the workers of a run.
+pinned: PinnedCode | None = None
 
 
 def is_installed(file: str) -> bool:
@@ -18,35 +22,48 @@ def is_installed(file: str) -> bool:
 
 
 def log_imports(folder: str | None) -> None:
-    """Each import from now on leaves a file in `folder` that is named by its content, so the workers of all machines can share it."""
+    """From now on, local files are imported from the launch's copies in `folder`.
+
+    Each also leaves a record beside that folder, named by its content, so the workers of all machines can share it.
+    """
+    global pinned
     if folder is None:
+        return
+    try:
+        pinned = copies = PinnedCode(Path(folder))
+    except OSError:
         return
 
     loader: Any = importlib.machinery.SourceFileLoader
-    get_filename = loader.get_filename
-    started = time.time()
+    get_code = loader.get_code
     seen: set[str] = set()
     # The first call imports modules itself.
     is_installed(os.sep)
 
-    def recording(self: Any, name: str | None = None) -> str:
-        file: str = get_filename(self, name)
-        if file not in seen and len(seen) < MAX_RECORDED and not is_installed(os.path.abspath(file)):
-            seen.add(file)
-            with contextlib.suppress(OSError):
-                # A newer file is the run's own product, such as a response that a reward executes.
-                if os.stat(file).st_ctime < started:
-                    record_import(Path(file), Path(folder))
-        return file
+    def get_pinned_code(self: Any, name: str) -> Any:
+        file: str = self.get_filename(name)
+        # Code that loads a file a second time wants its new contents.
+        if file in seen or len(seen) >= MAX_RECORDED or is_installed(os.path.abspath(file)):
+            return get_code(self, name)
+        seen.add(file)
+        if (source := copies.source(Path(file))) is None:
+            return get_code(self, name)
 
-    loader.get_filename = recording
+        with contextlib.suppress(OSError):
+            record_import(Path(file), source, copies.folder.parent)
+        # Python's own way has a cache of compiled files.
+        return get_code(self, name) if copies.is_unchanged(Path(file)) else self.source_to_code(source, file)
+
+    loader.get_code = get_pinned_code
 
 
-def record_import(file: Path, folder: Path) -> None:
-    record = json.dumps(
-        {"kind": "code", "path": str(file.resolve()), "sha256": hashlib.sha256(file.read_bytes()).hexdigest()}
-    )
+def source_of(file: Path) -> bytes:
+    """The contents that an import of this file would run."""
+    return (pinned.source(file) if pinned else None) or file.read_bytes()
+
+
+def record_import(file: Path, source: bytes, folder: Path) -> None:
+    record = json.dumps({"kind": "code", "path": str(file.resolve()), "sha256": hashlib.sha256(source).hexdigest()})
     entry = folder / hashlib.sha256(record.encode()).hexdigest()
     if not entry.exists():
-        folder.mkdir(exist_ok=True)
         entry.write_text(record)

@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from .archive import shipped_source
+from .import_log import source_of
 from .protocol import CodeTarget
 
 
@@ -66,7 +67,7 @@ def attribute(module: ModuleType, name: str) -> Any:
 @functools.cache
 def package_root(path: Path) -> Path | None:
     """The outermost folder of the package that a file imports from. None if it can be imported alone, which is cheaper."""
-    nodes = list(ast.walk(ast.parse(path.read_bytes(), path)))
+    nodes = list(ast.walk(ast.parse(source_of(path), path)))
     levels = max((node.level for node in nodes if isinstance(node, ast.ImportFrom)), default=0)
     root = path.parents[min(max(levels, 1), len(path.parents)) - 1]
     while root != root.parent and (root.parent / "__init__.py").is_file():

@@ -25,6 +25,7 @@ const COMMON: Files = embed![
     "process/images.py",
     "process/import_log.py",
     "process/log_callback.py",
+    "process/pinned_code.py",
     "process/protocol.py",
     "process/seeding.py",
     "process/user_code.py",

@@ -23,6 +23,7 @@ mod worker;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Once};
 use std::time::Duration;
@@ -70,9 +71,13 @@ pub struct Python {
 /// The folder beside [`Python::log`] in which workers record the local files that they import.
 pub const IMPORTS: &str = ".imports";
 
+/// The id that all ranks of a launch share. It names the folder in [`IMPORTS`] with their copies of those files.
+pub static LAUNCH_ID: OnceLock<u64> = OnceLock::new();
+
 impl Python {
     pub(crate) fn import_log(&self) -> Option<String> {
-        Some(std::path::absolute(self.log.as_ref()?.with_file_name(IMPORTS)).ok()?.display().to_string())
+        let copies = self.log.as_ref()?.with_file_name(IMPORTS).join(format!("{:016x}", LAUNCH_ID.get()?));
+        Some(std::path::absolute(copies).ok()?.display().to_string())
     }
 }
 

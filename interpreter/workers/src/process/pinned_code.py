@@ -1,0 +1,45 @@
+"""Keeps a launch on the code that it began with. The first worker to import a local file copies it for all later ones."""
+
+import contextlib
+import hashlib
+import os
+from pathlib import Path
+
+
+class PinnedCode:
+    """The copies of one launch."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        # The code may hold keys.
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        marker = folder / "started"
+        with contextlib.suppress(FileExistsError):
+            marker.touch(exist_ok=False)
+        self.started = marker.stat().st_mtime
+
+    def source(self, file: Path) -> bytes | None:
+        """The contents at the launch. None for a newer file, such as a response that a reward executes."""
+        copy = self.folder / hashlib.sha256(os.fsencode(file.resolve())).hexdigest()
+        with contextlib.suppress(OSError):
+            return copy.read_bytes()
+
+        try:
+            source = file.read_bytes()
+        except OSError:
+            return None
+        if not self.is_unchanged(file):
+            return None
+
+        # Workers that get here have all read the same contents.
+        with contextlib.suppress(OSError):
+            staged = copy.with_suffix(f".{os.urandom(8).hex()}")
+            staged.write_bytes(source)
+            staged.replace(copy)
+        return source
+
+    def is_unchanged(self, file: Path) -> bool:
+        try:
+            return file.stat().st_ctime < self.started
+        except OSError:
+            return False
