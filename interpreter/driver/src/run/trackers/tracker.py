@@ -20,7 +20,7 @@ import uuid
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -28,6 +28,9 @@ COLUMNS = ["iteration", "prompt", "response", "reward"]
 # A table holds the latest samples since the one before. Each is an upload, so they are a minute apart.
 TABLE_ROWS = 256
 TABLE_SECONDS = 60
+
+# The lines of metrics that are compared if a resumed run repeats them.
+REMEMBERED_LINES = 2000
 
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 30
@@ -55,6 +58,8 @@ class State:
     step: int = -1
     eval: int = -1
     samples: int = -1
+    # The checksums of the latest lines, by kind and iteration.
+    checksums: dict[str, int] = field(default_factory=dict)
 
 
 class Tracker(Protocol):
@@ -270,12 +275,24 @@ class Relay:
         staged.write_text(json.dumps(asdict(self.state)))
         staged.replace(self.path)
 
-    def send_metrics(self) -> None:
+    def send_metrics(self, notify: Callable[[str], None]) -> None:
+        state = self.state
         for line in self.metrics:
-            if line["iteration"] > getattr(self.state, line["kind"]):
-                self.tracker.metrics(line["iteration"], values_of(line, self.settings.ambiguous))
-                setattr(self.state, line["kind"], line["iteration"])
-                self.save()
+            kind = line["kind"]
+            iteration = line["iteration"]
+            key = f"{kind} {iteration}"
+            checksum = zlib.crc32(json.dumps(line["metrics"]).encode())
+            if iteration <= getattr(state, kind):
+                if state.checksums.get(key, checksum) == checksum:
+                    continue
+                notify(f"iterations from {iteration} on are sent again with new values; the abandoned ones stay there")
+                state.eval = min(state.eval, iteration - 1)
+                state.samples = min(state.samples, iteration - 1)
+
+            self.tracker.metrics(iteration, values_of(line, self.settings.ambiguous))
+            setattr(state, kind, iteration)
+            state.checksums = dict([*state.checksums.items(), (key, checksum)][-REMEMBERED_LINES:])
+            self.save()
 
     def send_samples(self) -> bool:
         """Returns whether there were new lines."""
@@ -335,7 +352,7 @@ def follow(run: Run) -> int:
             if relay is None:
                 relay = Relay(run.settings)
                 run.notify(str(relay.tracker.location))
-            relay.send_metrics()
+            relay.send_metrics(run.notify)
             if (is_last or time.monotonic() >= table_due) and relay.send_samples():
                 table_due = time.monotonic() + TABLE_SECONDS
             if is_last:
