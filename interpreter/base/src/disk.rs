@@ -36,15 +36,19 @@ pub fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 
 /// Hard-links a file or a whole directory into `dir`. Copies it where the file system has no hard links.
 pub fn link_into(from: &Path, dir: &Path) -> std::io::Result<()> {
-    let to = dir.join(from.file_name().unwrap_or_default());
+    link_as(from, &dir.join(from.file_name().unwrap_or_default()))
+}
+
+/// [`link_into`] with the new name.
+pub fn link_as(from: &Path, to: &Path) -> std::io::Result<()> {
     if from.symlink_metadata()?.is_dir() {
-        std::fs::create_dir(&to)?;
+        std::fs::create_dir(to)?;
         for entry in std::fs::read_dir(from)? {
-            link_into(&entry?.path(), &to)?;
+            link_into(&entry?.path(), to)?;
         }
-    } else if std::fs::hard_link(from, &to).is_err() {
-        std::fs::copy(from, &to)?;
-        std::fs::File::open(&to)?.sync_all()?;
+    } else if std::fs::hard_link(from, to).is_err() {
+        std::fs::copy(from, to)?;
+        std::fs::File::open(to)?.sync_all()?;
     }
     Ok(())
 }

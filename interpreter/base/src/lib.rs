@@ -5,6 +5,7 @@ pub mod eval_rows;
 pub mod fault_policy;
 pub mod files;
 mod hosts;
+pub mod kept_states;
 pub mod memory;
 pub mod owner;
 pub mod progress;

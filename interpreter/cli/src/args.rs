@@ -546,6 +546,10 @@ pub struct Run {
     /// loss; `max:NAME` or `min:NAME` sets the direction
     #[arg(long, value_name = "METRIC")]
     pub keep_best: Option<String>,
+    /// Keep the whole state of every Nth iteration for `--from`, in at most a quarter of the free disk; 0 keeps none [default: up to
+    /// six, at least 15 minutes apart]
+    #[arg(long, value_name = "N", conflicts_with_all = ["no_save", "only_rank"])]
+    pub keep_every: Option<usize>,
     /// Keep the optimizer state when the run is complete, so that an extension continues exactly. Takes 12 bytes per parameter
     #[arg(long, conflicts_with_all = ["no_save", "only_rank"])]
     pub keep_optimizer: bool,

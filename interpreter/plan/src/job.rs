@@ -196,6 +196,9 @@ pub struct Keep {
     /// Whether [`END_STATE`] has the master weights and moments of fully trained models.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub optimizer: bool,
+    /// Iterations between kept resume states, or 0 for none. By default a long run keeps a few.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every: Option<usize>,
 }
 
 /// The criterion for the best checkpoint.

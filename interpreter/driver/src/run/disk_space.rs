@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use rlhf_base::kept_states;
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::display::number::bytes;
@@ -24,8 +25,9 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
     let Some(disk) = rustix::fs::statvfs(existing).ok().filter(|disk| disk.f_blocks > 0) else {
         return Ok(vec![]);
     };
-    // What an interrupted save has left in staging folders counts as free.
-    let free = disk.f_bavail as f64 * disk.f_frsize as f64 + used_bytes(out, |name| name.starts_with(STAGING));
+    // What an interrupted save has left in staging folders counts as free, and kept states yield to a save.
+    let free = disk.f_bavail as f64 * disk.f_frsize as f64
+        + used_bytes(out, |name| name.starts_with(STAGING) || name == kept_states::FOLDER);
 
     // Between saves, the disk holds the kept checkpoints, the latest models and the resume state. The latest models take
     // no space of their own if they are hard-linked with a kept checkpoint.

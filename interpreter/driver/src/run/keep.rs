@@ -17,6 +17,7 @@ pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> 
         last: options.keep.unwrap_or(stored.last),
         best: best.transpose()?.or(stored.best),
         optimizer: options.keep_optimizer || stored.optimizer,
+        every: options.keep_every.or(stored.every),
     })
 }
 

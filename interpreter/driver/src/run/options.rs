@@ -62,6 +62,8 @@ pub struct RunOptions {
     pub inspect: Vec<usize>,
     /// The cluster that the run is planned for, such as `2x8:h100-80g` or a file. It sets the default ranks and device.
     pub on: Option<String>,
+    /// Iterations between the resume states that are kept for branches, or 0 for none. By default a long run keeps a few.
+    pub keep_every: Option<usize>,
 }
 
 impl RunOptions {
@@ -98,7 +100,11 @@ impl RunOptions {
     #[doc(hidden)]
     pub fn validate(&self) -> Result<()> {
         let is_tracker = |name: &String| name == "none" || TRACKERS.contains(&name.as_str());
-        let needs_save = self.keep.is_some() || self.keep_best.is_some() || self.keep_optimizer || self.push.is_some();
+        let needs_save = self.keep.is_some()
+            || self.keep_best.is_some()
+            || self.keep_optimizer
+            || self.keep_every > Some(0)
+            || self.push.is_some();
         let may_resume = self.continues || self.restarts > 0;
         let trackers = format!("there are {}", TRACKERS.join(", "));
 

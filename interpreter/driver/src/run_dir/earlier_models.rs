@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rlhf_base::{disk, eval_rows, untrusted};
+use rlhf_base::{disk, eval_rows, kept_states, untrusted};
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_plan::job::{self, ITERATION, Job, KEPT, LineStamp, METRICS, SAMPLES, STAGING};
 
@@ -66,7 +66,7 @@ pub fn refuse_as_base(job: &Job) -> Result<()> {
 /// and the returned notice says so. Otherwise its logs, batches and evaluation rows are deleted.
 pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     let mut models = folder_names(dir)?;
-    models.retain(|name| name.starts_with(KEPT) || is_model(&dir.join(name)));
+    models.retain(|name| name.starts_with(KEPT) || name == kept_states::FOLDER || is_model(&dir.join(name)));
     let present =
         |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
     let batches = super::batches::file_names(dir);

@@ -167,7 +167,7 @@ impl Rank<'_> {
         self.run_evaluations(iteration)?;
         self.timeline.end_between("log metrics");
 
-        let is_due = iteration > 0 && (self.setup.evaluates_after(iteration) || self.saver.is_due());
+        let is_due = iteration > 0 && (self.setup.evaluates_after(iteration) || self.saver.is_due(iteration));
         let has_next_iteration = iteration < self.setup.last || job.only_rank.is_some();
         if !is_due || !has_next_iteration || job.no_save {
             return Ok(());

@@ -42,6 +42,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
         ("--seed", digest(&job.seed)),
         ("--iterations", digest(&job.iterations)),
         ("--no-save", digest(&job.no_save)),
+        ("--keep-every", digest(&job.keep.every)),
         ("--skip-non-finite", digest(&job.skip_non_finite)),
         ("--inspect", digest(&job.inspect)),
         (STATE, digest(resumed)),

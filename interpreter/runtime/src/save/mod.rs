@@ -9,6 +9,7 @@ mod changed_inputs;
 mod contents;
 mod directory;
 mod disk_wait;
+mod earlier_states;
 mod evaluation;
 pub mod export;
 mod export_config;
@@ -202,8 +203,14 @@ impl<'a> Saver<'a> {
     }
 
     /// Whether all ranks save at the end of this iteration.
-    pub fn is_due(&self) -> bool {
-        self.model_timer.due()
+    pub fn is_due(&self, iteration: usize) -> bool {
+        self.model_timer.due() || self.keeps_state_of(iteration)
+    }
+
+    /// Whether `--keep-every` asks for the state after an iteration.
+    fn keeps_state_of(&self, iteration: usize) -> bool {
+        iteration > self.resumed.iteration
+            && self.setup.job.keep.every.is_some_and(|every| iteration.is_multiple_of(every))
     }
 
     /// Waits for the save that is under way.
@@ -263,7 +270,7 @@ impl<'a> Saver<'a> {
         let _range = nvtx::range("save");
         self.join();
 
-        let saves_state = self.state_timer.due();
+        let saves_state = self.state_timer.due() || self.keeps_state_of(iteration);
         let state_evaluated = saves_state.then(|| self.is_evaluated(iteration));
         self.model_timer.record_start();
         if saves_state {

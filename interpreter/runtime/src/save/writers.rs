@@ -12,17 +12,19 @@ use rlhf_base::{owner, progress};
 use rlhf_comm::alone::Alone;
 use rlhf_comm::{Group, World};
 use rlhf_kernels::philox;
-use rlhf_plan::job::{BEST, Event, ITERATION, Job, STAGING};
+use rlhf_plan::job::{BEST, Event, ITERATION, Job, RESUME, STAGING};
+use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tch::{Device, Tensor};
 
 use super::contents::{Directory, DirectoryKind, PartInfo, WritablePart, WrittenFiles};
 use super::directory;
+use super::earlier_states::EarlierStates;
 use super::export::write_json;
 use super::retention::{Retention, Score};
 use crate::events;
-use crate::fault::{Fault, Result, guarded};
+use crate::fault::{Fault, FaultKind, Result, guarded};
 use crate::model::Rectangle;
 use crate::ranks::{Messages, Topic, pack_json, unpack_json};
 
@@ -39,6 +41,7 @@ pub struct Writers {
     /// Bytes of the tensors in the files that this rank has written.
     pub saved_bytes: AtomicU64,
     retention: Arc<Mutex<Retention>>,
+    earlier_states: Arc<EarlierStates>,
     /// The id in the lock of the run directory, on rank 0.
     owner: Option<String>,
 }
@@ -67,6 +70,7 @@ impl Writers {
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
             retention: Arc::new(Mutex::new(Retention::new(job))),
+            earlier_states: Arc::new(EarlierStates::of(job)),
             owner: if world.rank() == 0 { job.owner.clone() } else { None },
         };
 
@@ -90,6 +94,7 @@ impl Writers {
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
             retention: self.retention.clone(),
+            earlier_states: self.earlier_states.clone(),
             owner: self.owner.clone(),
         })
     }
@@ -127,6 +132,11 @@ impl Writers {
 
     /// Writes a save, on all ranks together. Every directory is tried; the first failure is returned on every rank.
     pub fn write(&self, save: &Save, fetch: FetchPart) -> Result<()> {
+        if self.group.group_rank() == 0 {
+            self.exit_if_replaced();
+            self.earlier_states.make_room(save.directories.iter().map(|directory| directory.name.as_str()));
+        }
+
         let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
         let written = guarded(|| self.write_directories(save, &staging, fetch));
         if self.group.group_rank() == 0 {
@@ -170,6 +180,9 @@ impl Writers {
 
             self.exit_if_replaced();
             let published = directory::publish(&dir, &self.out.join(&directory.name), completed).and_then(|path| {
+                if directory.name == RESUME {
+                    self.earlier_states.saved(save.iteration);
+                }
                 if !is_model(&directory) {
                     return Ok(());
                 }
@@ -184,6 +197,12 @@ impl Writers {
                 retention.saved(save.iteration, save.score.clone(), &models)
             });
             failure = failure.or(published.err());
+        }
+
+        // A quota shows only now.
+        let lack_of_room = [Errno::NOSPC, Errno::DQUOT].map(|errno| FaultKind::Io(errno.raw_os_error()));
+        if failure.as_ref().is_some_and(|failure| lack_of_room.contains(&failure.kind)) {
+            self.earlier_states.yield_to_save();
         }
 
         if let Some((failure, score)) = failure.as_mut().zip(save.score.as_ref())

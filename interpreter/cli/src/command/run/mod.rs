@@ -104,6 +104,7 @@ pub fn options(args: &Run, mode: Mode) -> RunOptions {
         keep: args.keep,
         keep_best: args.keep_best.clone(),
         keep_optimizer: args.keep_optimizer,
+        keep_every: args.keep_every,
         push: args.push.clone(),
         push_every_save: args.push_every_save,
         skip_non_finite: args.skip_non_finite,
