@@ -199,6 +199,9 @@ pub struct Keep {
     /// Iterations between kept resume states, or 0 for none. By default a long run keeps a few.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<usize>,
+    /// Whether this launch sets [`BEST`] aside, since its evaluations measure something else.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restarts_best: bool,
 }
 
 /// The criterion for the best checkpoint.
@@ -241,6 +244,8 @@ pub const REPLACED: &str = "old";
 pub const JOB: &str = "job.json";
 /// File in a run directory with one [`MetricsLine`] per iteration and evaluation.
 pub const METRICS: &str = "metrics.jsonl";
+/// File in the directory of a branch with the [`METRICS`] of its parent and of that run's ancestors.
+pub const PARENT_METRICS: &str = "parent-metrics.jsonl";
 /// File in a run directory with the logged responses.
 pub const SAMPLES: &str = "samples.jsonl";
 /// File in a run directory with its warnings and errors.

@@ -193,7 +193,7 @@ impl Resource {
 
     /// The amount spent and the value, at each evaluation of a measure.
     fn points(self, run: &Run, measure: &str) -> Vec<(f64, f64)> {
-        let evals = Series::logged(measure, &[], &run.evals).evals.into_iter();
+        let evals = Series::logged(measure, &[], run.comparable(Phase::Evaluation)).evals.into_iter();
         evals.map(|(iteration, value)| (self.spent(run, iteration as usize), value)).collect()
     }
 

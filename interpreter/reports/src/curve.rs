@@ -154,7 +154,8 @@ struct Plot {
 
 impl Plot {
     fn of<'a>(series: impl IntoIterator<Item = &'a Series>, iterations: (f64, f64)) -> Plot {
-        let points = series.into_iter().flat_map(|s| s.steps.iter().chain(&s.evals).chain(&s.error_band));
+        let with_parents = series.into_iter().flat_map(|s| s.parent.as_deref().into_iter().chain([s]));
+        let points = with_parents.flat_map(|s| s.steps.iter().chain(&s.evals).chain(&s.error_band));
         Plot::around(points, iterations)
     }
 
@@ -212,9 +213,25 @@ impl Plot {
             0..FEW => self.trend(&series.steps),
             _ => self.line("raw", &extremes_per_bucket(&series.steps)) + &self.trend(&series.steps),
         };
-        let marks: String = marks.iter().map(|x| format!("M{:.1} {}V0", self.x_position(*x), self.size.1)).collect();
         let band = self.band("error", series.error_band.iter());
-        format!("<path class=\"mark\" d=\"{marks}\"/>{band}{steps}{}", self.evaluations(&series.evals))
+        let (earlier, compared): (Vec<_>, Vec<_>) =
+            series.evals.iter().partition(|(x, _)| *x < series.first_compared_eval);
+        let evals = self.evaluations(&earlier) + &self.evaluations(&compared);
+        format!("{}{}{band}{steps}{evals}", self.verticals("mark", marks), self.history(series))
+    }
+
+    /// Draws the parent's curve, and a line at each change.
+    fn history(&self, series: &Series) -> String {
+        let parent = series.parent.as_ref().map_or(String::new(), |parent| {
+            format!("<g class=\"parent\">{}{}</g>", self.trend(&parent.steps), self.evaluations(&parent.evals))
+        });
+        if series.changes.is_empty() { parent } else { parent + &self.verticals("changed", &series.changes) }
+    }
+
+    fn verticals(&self, class: &str, iterations: &[f64]) -> String {
+        let lines =
+            String::from_iter(iterations.iter().map(|x| format!("M{:.1} {}V0", self.x_position(*x), self.size.1)));
+        format!("<path class=\"{class}\" d=\"{lines}\"/>")
     }
 
     fn x_position(&self, x: f64) -> f64 {
@@ -366,7 +383,7 @@ mod tests {
     #[test]
     fn figure_draws_a_constant_and_a_single_point() {
         for steps in [vec![(1.0, 3.0)], vec![(1.0, 0.0), (2.0, 0.0)]] {
-            let series = Series { name: "a<b".into(), steps, evals: vec![], error_band: vec![] };
+            let series = Series { name: "a<b".into(), steps, ..Series::default() };
             let text = figure(&series, (1.0, 1.0), &[], 13.0);
             assert!(text.contains("a&lt;b") && text.contains("class=\"dot\""), "{text}");
             assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");

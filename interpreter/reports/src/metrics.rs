@@ -38,7 +38,7 @@ impl Phase {
 }
 
 /// A metric over the iterations.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Series {
     /// The name it is logged under.
     pub name: String,
@@ -48,9 +48,30 @@ pub struct Series {
     pub evals: Vec<(f64, f64)>,
     /// The corners of the band of one standard error around the evaluations, if that is logged.
     pub error_band: Vec<(f64, f64)>,
+    /// The same metric in the parent of a branch.
+    pub parent: Option<Box<Series>>,
+    /// The iterations after which the run was changed.
+    pub changes: Vec<f64>,
+    /// The iterations at which the summaries of `steps` and of `evals` begin.
+    pub first_compared_step: f64,
+    pub first_compared_eval: f64,
 }
 
 impl Series {
+    /// Collects a metric of a run, with its history.
+    pub fn of_run(name: &str, run: &Run) -> Series {
+        let history = &run.history;
+        let parent = Series::logged(name, &history.parent_steps, &history.parent_evals);
+        let first_compared = |phase| run.comparable(phase).first().map_or(0.0, |report| report.iteration as f64);
+        Series {
+            parent: (!parent.is_empty()).then(|| Box::new(parent)),
+            changes: history.changes.iter().map(|change| change.after_iteration as f64).collect(),
+            first_compared_step: first_compared(Phase::Training),
+            first_compared_eval: first_compared(Phase::Evaluation),
+            ..Series::logged(name, &run.steps, &run.evals)
+        }
+    }
+
     /// Collects the values logged under `name`.
     pub fn logged(name: &str, steps: &[Report], evals: &[Report]) -> Series {
         let value = |r: &Report| r.metrics.get(name).copied().flatten();
@@ -61,12 +82,13 @@ impl Series {
 
     /// Collects a `value` of each report.
     pub fn of(name: &str, steps: &[Report], evals: &[Report], value: impl Fn(&Report) -> Option<f64>) -> Series {
-        Series { name: name.into(), steps: points(steps, &value), evals: points(evals, &value), error_band: vec![] }
+        Series { name: name.into(), steps: points(steps, &value), evals: points(evals, &value), ..Series::default() }
     }
 
     /// The values of one phase; none if it has none.
     pub fn of_phase(&self, phase: Phase) -> Option<Series> {
         let mut part = self.clone();
+        part.parent = part.parent.and_then(|parent| parent.of_phase(phase)).map(Box::new);
         match phase {
             Phase::Evaluation => part.steps.clear(),
             Phase::Training => {
@@ -95,7 +117,7 @@ fn logged(run: &Run) -> Vec<Series> {
     let mut seen = BTreeSet::new();
     let names = run.reports().flat_map(|r| r.metrics.keys());
     let names = names.filter(|name| seen.insert(name.as_str()) && is_shown(name, run.reports()));
-    let metrics = names.map(|name| Series::logged(name, &run.steps, &run.evals));
+    let metrics = names.map(|name| Series::of_run(name, run));
     metrics.filter(|s| !s.is_empty()).collect()
 }
 

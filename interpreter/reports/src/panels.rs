@@ -23,14 +23,16 @@ const STYLE: &str = "polyline,path{fill:none;stroke:#3b82d0;stroke-width:2;strok
 
 /// One panel per metric; none if nothing was logged.
 pub fn curves_svg(run: &Run) -> Option<String> {
-    let iterations = iterations(&[run])?;
+    let iterations = run.drawn_iterations()?;
     let (leading, others) = metrics::series(run);
     let panels = leading.iter().chain(&others).map(|series| Panel {
         name: phase(series).title(&series.name),
         note: series.summary().to_string(),
         plot: curve::panel(series, iterations, SMALL.plot(), LEFT),
     });
-    image(&run.name, SMALL, &panels.collect::<Vec<_>>(), ".band{fill:#e07020;stroke:none;opacity:.17}", &[])
+    let style =
+        ".band{fill:#e07020;stroke:none;opacity:.17}g.parent *{stroke:#9aa1ac}.changed{stroke:#858b96;stroke-width:1}";
+    image(&run.name, SMALL, &panels.collect::<Vec<_>>(), style, &[])
 }
 
 /// A panel per headline metric, with a line and a band over seeds per variant; none if nothing was logged.

@@ -10,10 +10,10 @@ use crate::iteration::Iteration;
 use crate::measured::{MedianIteration, median_iteration, speed};
 use crate::metrics::{self, Phase, Series, series};
 use crate::responses::responses;
-use crate::run::{MeasuredMemory, Run, iterations};
+use crate::run::{MeasuredMemory, Run};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{batch, calls, curve, diagnostics, health, held_out, inputs, recorded, results, timeline};
+use crate::{batch, calls, curve, diagnostics, health, held_out, history, inputs, recorded, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -30,6 +30,7 @@ pub fn report_page(run: &Run) -> String {
         results::setup(runs),
         diagnostics::of_run(run),
         cards(run, &shown),
+        history::section(&run.history),
         health_curves(run),
         held_out::by_source(run),
         held_out::section(&run.held_out),
@@ -71,8 +72,8 @@ fn status(run: &Run) -> String {
 /// The results, each as a large figure above its curve.
 fn cards(run: &Run, shown: &[(Phase, String)]) -> String {
     let card = |(phase, name): &(Phase, String)| {
-        let series = Series::logged(name, &run.steps, &run.evals).of_phase(*phase)?;
-        let plot = curve::plot(&series, iterations(&[run])?, &[], curve::LARGE_FIGURE_MARGIN);
+        let series = Series::of_run(name, run).of_phase(*phase)?;
+        let plot = curve::plot(&series, run.drawn_iterations()?, &[], curve::LARGE_FIGURE_MARGIN);
         Some(results::card(*phase, name, &results::figures(&series), &plot))
     };
     results::row(&shown.iter().filter_map(card).collect::<String>(), &legend(run))
@@ -91,14 +92,15 @@ fn legend(run: &Run) -> String {
         1..curve::FEW => &[("mean", "training iteration")],
         _ => &[("raw", "training iteration"), ("mean", "moving average")],
     };
-    document::legend(&[evals, steps].concat())
+    let parent = run.history.parent.as_ref().map(|_| ("parent", "parent run"));
+    document::legend(&[evals, steps, parent.as_slice()].concat())
 }
 
 /// The signs of health, and the shares of failed rewards.
 fn health_curves(run: &Run) -> String {
     let (leading, others) = series(run);
     let signs = Vec::from_iter(leading.iter().chain(&others).filter(|series| health::is_in_section(&series.name)));
-    let Some(iterations) = iterations(&[run]).filter(|_| !signs.is_empty()) else { return String::new() };
+    let Some(iterations) = run.drawn_iterations().filter(|_| !signs.is_empty()) else { return String::new() };
 
     let figures =
         String::from_iter(signs.iter().map(|sign| curve::figure(sign, iterations, &[], curve::SMALL_FIGURE_MARGIN)));
@@ -109,7 +111,7 @@ fn health_curves(run: &Run) -> String {
 /// The metrics that the results do not show: the headline ones, then all others, smaller.
 fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let (leading, others) = series(run);
-    let Some(iterations) = iterations(&[run]) else {
+    let Some(iterations) = run.drawn_iterations() else {
         return String::new();
     };
 

@@ -7,6 +7,7 @@ use rlhf_plan::shown_row::FirstRow;
 
 use crate::diagnostics::RunDiagnostic;
 use crate::held_out::HeldOut;
+use crate::history::History;
 use crate::inputs::Input;
 use crate::recorded::RecordedTimeline;
 use crate::samples::{Sample, Samples};
@@ -62,6 +63,7 @@ pub struct Run {
     pub first_row: FirstRow,
     /// The latest recorded batches.
     pub batches: Vec<BatchRecord>,
+    pub history: History,
 }
 
 /// The `peak_memory` of a run's manifest, in bytes.
@@ -104,6 +106,13 @@ impl Run {
     /// The reports of all iterations, then those of all evaluations.
     pub(crate) fn reports(&self) -> impl Iterator<Item = &Report> + Clone {
         self.steps.iter().chain(&self.evals)
+    }
+
+    /// The first and the last iteration of its curves, with those of its parent.
+    pub(crate) fn drawn_iterations(&self) -> Option<(f64, f64)> {
+        let History { parent_steps, parent_evals, .. } = &self.history;
+        let iterations = self.reports().chain(parent_steps).chain(parent_evals).map(|report| report.iteration);
+        Some((iterations.clone().min()? as f64, iterations.max()? as f64))
     }
 
     /// The time of all iterations and evaluations.

@@ -45,10 +45,11 @@ impl Summary {
 impl Series {
     /// Summarises the series by [`Summary::RULE`].
     pub fn summary(&self) -> Summary {
-        let (points, first_window, last_window) = match self.steps.len() {
-            0 => (&self.evals, 1, 1),
-            _ => (&self.steps, 5, 10),
+        let (points, start, first_window, last_window) = match self.steps.len() {
+            0 => (&self.evals, self.first_compared_eval, 1, 1),
+            _ => (&self.steps, self.first_compared_step, 5, 10),
         };
+        let points = &points[points.partition_point(|(iteration, _)| *iteration < start)..];
         let count = points.len();
         let half = (count / 2).max(1).min(count);
         let first = &points[..half.min(first_window)];

@@ -82,7 +82,7 @@ impl Variant {
 
     /// The values of a metric in one phase, by run.
     pub(crate) fn series(&self, phase: Phase, name: &str) -> Vec<Option<Series>> {
-        let of_run = |run: &Run| Series::logged(name, &run.steps, &run.evals).of_phase(phase);
+        let of_run = |run: &Run| Series::of_run(name, run).of_phase(phase);
         self.runs.iter().map(of_run).collect()
     }
 }

@@ -6,7 +6,7 @@ use rlhf_base::eval_rows;
 use rlhf_driver::{RunDir, RunSummary, Status, shell};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{BEST, CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
-use rlhf_reports::Summary;
+use rlhf_reports::{Phase, Summary};
 use rlhf_workers::reward::UNSCORED;
 
 use super::table;
@@ -29,6 +29,10 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         headline += " · stopped early";
     }
 
+    let history = RunDir::new(dir).history();
+    let steps = history.comparable(Phase::Training, &run.steps);
+    let evals = history.comparable(Phase::Evaluation, &run.evals);
+
     let mut rows = vec![];
     let evaluations = run.evals.first().and_then(|_| RunDir::new(dir).evaluations()).unwrap_or_default();
     let gain = evaluations.held_out.gains.first();
@@ -40,10 +44,10 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
         let has_failures = gain.as_ref().is_some_and(|gain| gain.metric == name && gain.failed > 0);
         let phase = if has_failures { "eval with substitutes for failures, " } else { "eval, " };
-        rows.push((name, described(Summary::of(name, &[], &run.evals), phase)));
+        rows.push((name, described(Summary::of(name, &[], evals), phase)));
     }
     for name in names(&run.steps).filter(|name| table::is_program_metric(name) && !is_share_without_score(name)) {
-        rows.push((name, described(Summary::of(name, &run.steps, &[]), "")));
+        rows.push((name, described(Summary::of(name, steps, &[]), "")));
     }
     rows.extend(shares_without_score(&run.steps, "iteration"));
     rows.extend(shares_without_score(&run.evals, "evaluation"));

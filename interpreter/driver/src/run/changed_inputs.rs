@@ -1,14 +1,15 @@
-//! Warnings about code and configuration files that have changed since the run last read them.
+//! The inputs that have changed since a run last read them, and what that means for its results.
 //!
-//! Data and weights are compared by the ranks instead, since only they know which rows and weights they read.
+//! The ranks warn of changed data and weights, since only they know which rows and weights they read.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
-use rlhf_plan::job::Job;
-use rlhf_reports::{Input, InputKind};
+use rlhf_lang::graph::{Graph, NodeKind, RewardSource, Scope};
+use rlhf_plan::job::{BEST, Job};
+use rlhf_reports::{Change, Input, InputKind};
 
 use super::reporter::Reporter;
 use super::validate::Validated;
@@ -16,31 +17,124 @@ use crate::error::as_warning;
 use crate::run_dir::inputs;
 use crate::run_dir::manifest::Manifest;
 
-/// Warns of changed code and configurations. Returns the current inputs, to be recorded once the ranks have loaded them.
-pub fn compare(
-    run: &Validated,
-    job: &Job,
-    manifest: &mut Manifest,
-    reporter: &mut Reporter,
-) -> io::Result<BTreeSet<Input>> {
-    // If the previous launch was killed, the files that its workers imported are not yet in the manifest.
-    manifest.record_inputs(job, &BTreeSet::new())?;
-    inputs::forget_imports(Path::new(&job.out));
+/// The inputs as they were before a launch.
+#[derive(Default)]
+pub struct LaunchInputs {
+    pub current: BTreeSet<Input>,
+    /// The difference from the previous launch, until the manifest has it.
+    change: Option<Change>,
+    /// Whether the best checkpoint so far was chosen by another measure, or on other rows.
+    pub restarts_best: bool,
+    /// The files that were found edited during this launch.
+    edited: BTreeSet<String>,
+}
 
-    let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from));
-    let current = inputs::current(&run.graph, &run.program.folder, &checkpoints, &manifest.inputs);
-    for input in Input::changed(current.iter().chain(&manifest.inputs)) {
-        let help = match input.kind {
-            InputKind::Code => {
-                "the run resumes with the code as it is now, so its rewards may mean something else from here on"
-            }
-            InputKind::Config => {
-                "the run resumes with these files as they are now, so its prompts may differ from here on"
-            }
-            InputKind::Data | InputKind::Weights | InputKind::Template => continue,
+impl LaunchInputs {
+    /// Hashes the inputs, and warns of changed code and configurations.
+    pub fn compare(run: &Validated, job: &Job, manifest: &mut Manifest, reporter: &mut Reporter) -> io::Result<Self> {
+        // If the previous launch was killed, the files that its workers imported are not yet in the manifest.
+        manifest.record_inputs(job, &BTreeSet::new())?;
+        inputs::forget_imports(Path::new(&job.out));
+
+        let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from));
+        let current = inputs::current(&run.graph, &run.program.folder, &checkpoints, &manifest.inputs);
+        let changed = Input::changed(current.iter().chain(&manifest.inputs));
+        changed.iter().filter_map(|input| resumed_warning(input)).for_each(|warning| reporter.diagnostic(warning));
+        let Some(earlier) = run.earlier.as_ref().filter(|_| !changed.is_empty()) else {
+            return Ok(LaunchInputs { current, ..LaunchInputs::default() });
         };
-        let warning = Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help);
-        reporter.diagnostic(as_warning(warning));
+
+        let has_new_measure = changed.iter().any(|input| may_change_measure(&run.graph, input));
+        if has_new_measure {
+            reporter.notice(
+                "the gain counts from the next evaluation; `rlhf run --from` would evaluate a baseline at once",
+            );
+        }
+        let has_new_rows = changed.iter().any(|input| is_held_out(&run.graph, input));
+        let restarts_best = (has_new_measure || has_new_rows) && Path::new(&job.out).join(BEST).exists();
+        if restarts_best {
+            reporter.notice(format!(
+                "{BEST} was chosen before this change, so it starts again; that one becomes {BEST}-earlier-N"
+            ));
+        }
+
+        let change = Some(Change {
+            after_iteration: earlier.iteration,
+            items: changed.into_iter().map(edit_item).collect(),
+            measured_from: has_new_measure.then_some(earlier.iteration + usize::from(earlier.is_evaluated())),
+        });
+        Ok(LaunchInputs { current, change, restarts_best, edited: BTreeSet::new() })
     }
-    Ok(current)
+
+    /// Records the inputs, once the ranks have loaded them.
+    pub fn record(&mut self, job: &Job, manifest: &mut Manifest) -> io::Result<()> {
+        manifest.change_history.extend(self.change.take());
+        manifest.record_inputs(job, &self.current)
+    }
+
+    /// Warns once of each file of code that was edited before the end of an iteration.
+    pub fn report_edits(
+        &mut self,
+        job: &Job,
+        iteration: usize,
+        manifest: &mut Manifest,
+        reporter: &mut Reporter,
+    ) -> io::Result<()> {
+        let out = Path::new(&job.out);
+        let folder = Path::new(&job.base);
+        let has_commands = job.graph.rewards.iter().any(|reward| matches!(reward.source, RewardSource::Command { .. }));
+
+        for code in manifest.inputs.iter().filter(|input| input.kind == InputKind::Code) {
+            if !inputs::is_edited(code, folder) || !self.edited.insert(code.path.clone()) {
+                continue;
+            }
+            let help = if !has_commands && inputs::imported(out, folder).contains(code) {
+                "the run keeps the code that it began with, until it is resumed; `rlhf run --from` branches with the new code"
+            } else {
+                let measured_from = may_change_measure(&job.graph, code).then_some(iteration);
+                let change = Change { after_iteration: iteration - 1, items: vec![edit_item(code)], measured_from };
+                manifest.change_history.push(change);
+                manifest.save(out)?;
+                "a command reads its files at every call, so scores may mean something else from here on, also for \
+                 `--keep-best`; `rlhf run --from` starts a branch with one measure"
+            };
+            reporter.diagnostic(as_warning(
+                Diagnostic::bare(NO_CODE, format!("{code} was edited during the run")).help(help),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The entry of a changed input in a [`Change`].
+pub fn edit_item(input: &Input) -> String {
+    format!("{input} was edited")
+}
+
+fn resumed_warning(input: &Input) -> Option<Diagnostic> {
+    let help = match input.kind {
+        InputKind::Code => {
+            "the run resumes with the code as it is now, so its rewards may mean something else from here on"
+        }
+        InputKind::Config => "the run resumes with these files as they are now, so its prompts may differ from here on",
+        InputKind::Data | InputKind::Weights | InputKind::Template => return None,
+    };
+    Some(as_warning(Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help)))
+}
+
+/// Whether evaluations may depend on an input other than their rows. Any reward may import any file.
+fn may_change_measure(graph: &Graph, input: &Input) -> bool {
+    let mut evaluated = graph.dag.order().map(|id| graph.dag.node(id)).filter(|node| node.scope != Scope::Step);
+    match input.kind {
+        InputKind::Code => evaluated
+            .any(|node| matches!(node.kind, NodeKind::Reward { .. } | NodeKind::Generate { with: Some(_), .. })),
+        InputKind::Weights | InputKind::Config => !graph.evals.is_empty(),
+        InputKind::Data | InputKind::Template => false,
+    }
+}
+
+fn is_held_out(graph: &Graph, input: &Input) -> bool {
+    let mut loads = (0..graph.evals.len() as u32).flat_map(|eval| graph.loads(Scope::Eval(eval)));
+    input.kind == InputKind::Data
+        && loads.any(|(data, ..)| inputs::data_name(&graph.data[data.0 as usize]) == input.path)
 }

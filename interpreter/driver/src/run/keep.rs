@@ -18,6 +18,7 @@ pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> 
         best: best.transpose()?.or(stored.best),
         optimizer: options.keep_optimizer || stored.optimizer,
         every: options.keep_every.or(stored.every),
+        restarts_best: false,
     })
 }
 

@@ -3,7 +3,6 @@
 //! Throughout, `earlier` is the run that is being resumed, and `stored` is its job. Under an external launcher every
 //! process runs this stage, and the *first* process is the one with rank 0.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, secrets};
@@ -21,6 +20,7 @@ use rlhf_plan::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_workers::python;
 use serde::Serialize;
 
+use super::changed_inputs::LaunchInputs;
 use super::device::{self, DeviceChoice};
 use super::placing::{self, Placed, Placing};
 use super::publish::Publisher;
@@ -30,8 +30,7 @@ use super::sizing::{self, Sizing};
 use super::supervise::Launch;
 use super::validate::Validated;
 use super::{
-    Request, RunOptions, RunSummary, changed_inputs, disk_space, host_memory, keep, machine_inputs, models, plan_line,
-    trackers,
+    Request, RunOptions, RunSummary, disk_space, host_memory, keep, machine_inputs, models, plan_line, trackers,
 };
 use crate::error::has_errors;
 use crate::hardware::gpus;
@@ -101,11 +100,11 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     if is_first {
         python_objects::store(&mut resolved.graph, &out).map_err(|e| unwritable(&out, &e))?;
     }
-    let job = assemble_job(request, &validated, resolved, sizing, &out, lock.as_ref())?;
+    let mut job = assemble_job(request, &validated, resolved, sizing, &out, lock.as_ref())?;
 
     // The first process writes the run's shared files. Every other process writes only its own job.
     let mut manifest = None;
-    let mut inputs = BTreeSet::new();
+    let mut inputs = LaunchInputs::default();
     let mut job_file = format!("{RANKS}/{}.json", local.first);
     if is_first {
         lock.iter().try_for_each(DirectoryLock::check)?;
@@ -116,7 +115,8 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         let summary = &mut reporter.summary;
         let opened = open_records(options, &validated, &job, &checkpoints, summary);
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
-        inputs = changed_inputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
+        inputs = LaunchInputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
+        job.keep.restarts_best = inputs.restarts_best;
         write_plan(options, &job, &shapes).map_err(|e| unwritable(&out, &e))?;
         write_json(&out, FORECAST, &forecast)?;
         forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;

@@ -9,9 +9,10 @@ use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{CURVES, Event, Job};
-use rlhf_reports::{Input, Run, curves_svg};
+use rlhf_reports::{Run, curves_svg};
 
 use super::Status;
+use super::changed_inputs::LaunchInputs;
 use super::heartbeat::{HEARTBEAT, Heartbeat};
 use super::publish::{self, Publisher};
 use super::reporter::Reporter;
@@ -22,7 +23,7 @@ use crate::launch::{Blame, Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
 use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::{Manifest, RunOutcome};
-use crate::run_dir::{inputs, resume};
+use crate::run_dir::{RunDir, inputs, resume};
 
 /// Time that ranks get to exit once the run is over. Ranks notice a failed peer themselves, mostly at once.
 const GRACE: Duration = Duration::from_secs(5);
@@ -36,8 +37,7 @@ pub struct Launch {
     pub job_path: PathBuf,
     /// `None` in all processes but the first.
     pub manifest: Option<Manifest>,
-    /// The inputs as they were before the launch.
-    pub inputs: BTreeSet<Input>,
+    pub inputs: LaunchInputs,
     /// Lock on the run directory, held until the launch is over.
     pub lock: Option<DirectoryLock>,
     pub publisher: Option<Publisher>,
@@ -221,7 +221,10 @@ impl Launch {
                             manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone())
                         }
                         (Event::Ready { .. }, Some(manifest)) if rank == local.first => {
-                            manifest.record_inputs(&self.job, &self.inputs)
+                            self.inputs.record(&self.job, manifest)
+                        }
+                        (Event::Iteration(report), Some(manifest)) => {
+                            self.inputs.report_edits(&self.job, report.iteration, manifest, reporter)
                         }
                         _ => Ok(()),
                     };
@@ -332,7 +335,9 @@ fn record_outcome(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -
 
     let name = out.file_name().unwrap_or_default().to_string_lossy();
     let title = format!("{name}  ·  {}, {}", number::count(iteration, "iteration"), number::duration(seconds));
-    let run = Run { name: title, steps: summary.steps.clone(), evals: summary.evals.clone(), ..Run::default() };
+    let history = RunDir::new(out).history();
+    let run =
+        Run { name: title, history, steps: summary.steps.clone(), evals: summary.evals.clone(), ..Run::default() };
     let drawn = curves_svg(&run).map_or(Ok(()), |svg| disk::put(&out.join(CURVES), svg.as_bytes()));
 
     let is_recorded = written.is_ok();

@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::graph::{Graph, Init};
+use rlhf_lang::graph::{Data, Graph, Init};
 use rlhf_reports::{Input, InputKind};
 use rlhf_workers::reward::IMPORTS;
 use sha2::{Digest, Sha256};
@@ -71,8 +71,7 @@ pub fn with_files<'i>(
     }
 
     for data in &graph.data {
-        let name = [&data.path].into_iter().chain(&data.config).chain(&data.split);
-        add(InputKind::Data, &Vec::from_iter(name.cloned()).join(":"), rlhf_check::data_paths(data, folder));
+        add(InputKind::Data, &data_name(data), rlhf_check::data_paths(data, folder));
     }
 
     for (index, model) in graph.models.iter().enumerate() {
@@ -97,6 +96,17 @@ pub fn with_files<'i>(
         }
     }
     inputs
+}
+
+/// The [`Input::path`] of a dataset.
+pub fn data_name(data: &Data) -> String {
+    Vec::from_iter([&data.path].into_iter().chain(&data.config).chain(&data.split).cloned()).join(":")
+}
+
+/// Whether a file of code exists with other contents. `folder` is the program's.
+pub fn is_edited(code: &Input, folder: &Path) -> bool {
+    let files = digests(InputKind::Code, vec![folder.join(&code.path)]).unwrap_or_default();
+    files.last().is_some_and(|file| file.digest != code.sha256)
 }
 
 /// The files that the workers of the run in `dir` have imported since [`forget_imports`], oldest first. `folder` is the program's.

@@ -13,7 +13,7 @@ use rlhf_lang::graph::{Const, Dtype, Graph, Schedule};
 use rlhf_lang::source::Source;
 use rlhf_plan::doctor::Fallbacks;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
-use rlhf_reports::{Input, SEED};
+use rlhf_reports::{Change, Input, Parent, SEED};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -58,6 +58,11 @@ pub struct Manifest {
     started: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resumed: Vec<Resumption>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub branched_from: Option<Parent>,
+    /// The changes of settings and inputs, with those of its ancestors.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub change_history: Vec<Change>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ended: Option<String>,
     /// None while the run is going, and after it was killed.
@@ -159,6 +164,8 @@ impl Manifest {
             replaced_inputs: BTreeSet::new(),
             started: now(),
             resumed: vec![],
+            branched_from: None,
+            change_history: vec![],
             ended: None,
             outcome: None,
             others: Map::new(),
@@ -175,6 +182,12 @@ impl Manifest {
             manifest.params = graph.params.iter().map(|param| (param.name.clone(), param.value.clone())).collect();
             manifest.overridden =
                 graph.params.iter().filter(|param| param.overridden).map(|param| param.name.clone()).collect();
+        }
+
+        // The iterations that are repeated now come after every change.
+        for change in manifest.change_history.iter_mut().filter(|change| change.after_iteration > after_iteration) {
+            change.after_iteration = after_iteration;
+            change.measured_from = change.measured_from.map(|_| after_iteration + 1);
         }
 
         manifest.ended = None;
@@ -265,6 +278,9 @@ impl Manifest {
         }
         entries.extend(self.param_texts());
         entries.extend(self.extended_to.map(|length| ("extended to".into(), super::extension::length(length))));
+        entries.extend(
+            self.branched_from.iter().map(|from| ("--from".into(), format!("{}@{}", from.run, from.iteration))),
+        );
         entries.extend([
             (SEED.into(), self.seed.to_string()),
             ("--device".into(), text(json!(self.device))),
@@ -287,7 +303,7 @@ impl Manifest {
         }
     }
 
-    fn save(&self, dir: &Path) -> io::Result<()> {
+    pub fn save(&self, dir: &Path) -> io::Result<()> {
         let text = format!("{:#}\n", secrets::sealed_json(self)?);
         disk::put(&dir.join(MANIFEST), text.as_bytes())
     }

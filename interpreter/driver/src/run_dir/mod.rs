@@ -26,7 +26,7 @@ use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, show};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::timeline::{self, IterationRecord};
 use rlhf_plan::job::{self, MetricsLine, Report};
-use rlhf_reports::{Gain, HeldOut, MeasuredMemory, RecordedTimeline, RunDiagnostic, Score};
+use rlhf_reports::{Gain, HeldOut, History, MeasuredMemory, RecordedTimeline, RunDiagnostic, Score};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -145,8 +145,18 @@ impl RunDir {
     /// Reads the metrics, and compares the stored evaluations.
     #[doc(hidden)]
     pub fn evaluations(&self) -> Option<rlhf_reports::Run> {
-        let run = rlhf_reports::Run::read("", self.metrics_lines().ok()?, [""; 0]);
+        let mut run = rlhf_reports::Run::read("", self.metrics_lines().ok()?, [""; 0]);
+        run.history = self.history();
         Some(rlhf_reports::Run { held_out: self.held_out(&run), ..run })
+    }
+
+    /// Reads the run's changes, and the metrics of its parent.
+    #[doc(hidden)]
+    pub fn history(&self) -> History {
+        let Ok(manifest) = self.manifest() else { return History::default() };
+        let lines = manifest.branched_from.iter().flat_map(|_| self.lines(job::PARENT_METRICS));
+        let (parent_steps, parent_evals) = MetricsLine::steps_and_evals(lines);
+        History { parent: manifest.branched_from, parent_steps, parent_evals, changes: manifest.change_history }
     }
 
     fn held_out(&self, run: &rlhf_reports::Run) -> HeldOut {
@@ -162,6 +172,7 @@ impl RunDir {
     fn report_with(&self, samples: impl Iterator<Item = String>) -> Result<rlhf_reports::Run> {
         let name = self.path.display().to_string();
         let mut run = rlhf_reports::Run::read(&name, self.metrics_lines()?, samples);
+        run.history = self.history();
         run.forecast = self.json(job::FORECAST).ok().filter(Forecast::is_sound);
 
         if let Some(graph) = self.graph() {

@@ -36,6 +36,7 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let graph = program.compile().graph.ok_or_else(unreadable)?;
 
     let mut run = Run::read("", dir.lines(METRICS), [""; 0]);
+    run.history = dir.history();
     for reports in [&mut run.steps, &mut run.evals] {
         reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
     }

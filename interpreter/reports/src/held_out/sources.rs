@@ -9,7 +9,7 @@ use rlhf_plan::job::Report;
 use super::Gain;
 use super::gain::Pair;
 use crate::document;
-use crate::metrics::{Direction, Series, direction};
+use crate::metrics::{Direction, Phase, Series, direction};
 use crate::run::Run;
 
 /// Sources that are visible without a click.
@@ -51,9 +51,9 @@ pub(super) fn results(run: &Run) -> Vec<SourceResult<'_>> {
 
     let mut results = vec![];
     for name in names {
-        let held_out = summary(name, metric, &[], &run.evals);
+        let held_out = summary(name, metric, &[], run.comparable(Phase::Evaluation));
         let gain = run.held_out.source_gains.get(name).filter(|_| !held_out.is_empty());
-        let training = summary(name, "reward", &run.steps, &[]);
+        let training = summary(name, "reward", run.comparable(Phase::Training), &[]);
         if !held_out.is_empty() || !training.is_empty() {
             results.push(SourceResult { name, held_out, gain, pass_at_k: pass_at_k(run, name), training });
         }
@@ -71,7 +71,7 @@ fn pass_at_k(run: &Run, source: &str) -> Option<String> {
     let sizes =
         run.evals.last()?.sources.get(source)?.keys().filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
     let k: usize = sizes.max()?;
-    Some(format!("pass@{k}: {}", summary(source, &format!("{prefix}{k}"), &[], &run.evals)))
+    Some(format!("pass@{k}: {}", summary(source, &format!("{prefix}{k}"), &[], run.comparable(Phase::Evaluation))))
 }
 
 /// The table of sources; nothing for a run with one source.

@@ -117,7 +117,7 @@ impl<'a> Rank<'a> {
         setup.scoring_tokens.get_or_init(|| sizes.scoring_tokens);
         let skipped = resumed.of_ranks.skipped.clone();
         let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
-        let mut saver = Saver::new(setup, writers, logs, resumed, sizes.pass_tokens)?;
+        let mut saver = Saver::new(setup, writers.clone(), logs, resumed, sizes.pass_tokens)?;
         let mut generator = Generator::new(setup, environments, engines, sizes.kv_caches);
 
         match saver.load_resume_state(&copies)? {
@@ -136,6 +136,8 @@ impl<'a> Rank<'a> {
 
         let rewards = rewards.join(job, comm.all())?;
         same_inputs::check_imports(job, comm.all(), &meeting.hosts)?;
+        // Only now is it certain that changed code will run.
+        writers.restart_best()?;
         Ok(Rank {
             rewards: Rewards::new(setup, rewards),
             setup,

@@ -65,6 +65,17 @@ impl Retention {
         }
     }
 
+    /// Renames the best checkpoint so far, if the job cannot compare it with later ones.
+    pub fn restart_best(&mut self) -> Result<()> {
+        let best = self.out.join(BEST);
+        if self.keep.restarts_best && best.exists() {
+            let mut names = (1..).map(|number| self.out.join(format!("{BEST}-earlier-{number}")));
+            fs::rename(best, names.find(|name| name.symlink_metadata().is_err()).expect("numbers outlast folders"))?;
+            self.best = None;
+        }
+        Ok(())
+    }
+
     pub fn is_best(&self, score: &Score) -> bool {
         self.best.as_ref().is_none_or(|best| score.beats(best))
     }

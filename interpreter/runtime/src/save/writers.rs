@@ -125,6 +125,12 @@ impl Writers {
         }
     }
 
+    /// [`Retention::restart_best`], on rank 0.
+    pub fn restart_best(&self) -> Result<()> {
+        let mut retention = self.retention.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.group.group_rank() == 0 { retention.restart_best() } else { Ok(()) }
+    }
+
     /// The id of the next save. It is the same on all ranks while no save is in progress.
     pub fn next_save_id(&self) -> String {
         format!("{:016x}-{}", self.token, 1 + self.saves.load(Ordering::SeqCst))
