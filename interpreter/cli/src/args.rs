@@ -521,6 +521,10 @@ pub struct Run {
     /// reward code
     #[arg(long, value_name = "DIR", conflicts_with_all = ["params", "seed", "out", "watch"])]
     pub resume: Option<PathBuf>,
+    /// Start a new run from a state of another, by default its latest, with the params or the program that are given in place of its
+    /// own. Runs its reward code
+    #[arg(long, value_name = "DIR[@ITERATION]", conflicts_with_all = ["resume", "seed", "watch", "only_rank"])]
+    pub from: Option<PathBuf>,
     /// Resume the run in the `--out` directory, or start it if there is none; for jobs that a scheduler restarts
     #[arg(long = "continue", requires = "out", conflicts_with_all = ["resume", "watch"])]
     pub continues: bool,

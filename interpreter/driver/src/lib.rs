@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`check()`] | the diagnostics of a [`Program`] and of the files that it names |
 //! | [`plan()`] | the fastest placement on a cluster, with its forecast |
-//! | [`start`], [`resume`] | a [`Run`], which yields [`Event`]s and can be stopped |
+//! | [`start`], [`resume`], [`branch`] | a [`Run`], which yields [`Event`]s and can be stopped |
 //! | [`RunDir`] | the metrics and samples of a run directory |
 //!
 //! Nothing here prints, reads the process's arguments, installs a signal handler, exits the process or links libtorch:
@@ -59,5 +59,5 @@ pub use rlhf_lang::source::Sources;
 pub use rlhf_plan::job::{DeviceType, Report};
 pub use rlhf_plan::layout::Layout;
 pub use rlhf_reports::RunDiagnostic;
-pub use run::{Event, Run, RunOptions, RunSummary, Status, extend, resume, start};
+pub use run::{Event, Run, RunOptions, RunSummary, Status, branch, extend, resume, start};
 pub use run_dir::{Metrics, RunDir};

@@ -1,5 +1,6 @@
 //! [`Program`]: a source file, a string or a shipped algorithm, with its params.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::files::{nearest, within};
@@ -43,6 +44,8 @@ pub struct Program {
     pub(crate) objects: Option<PathBuf>,
     /// Whether it was read from a run directory, whose params do not depend on the working directory.
     pub(crate) is_stored: bool,
+    /// The params that a branch has from its parent, each with the folder of the parent's program.
+    pub(crate) inherited: BTreeMap<String, PathBuf>,
 }
 
 impl Program {
@@ -93,6 +96,7 @@ impl Program {
             libraries: vec![],
             objects: None,
             is_stored: false,
+            inherited: BTreeMap::new(),
         }
     }
 
@@ -120,6 +124,7 @@ impl Program {
     pub(crate) fn set_param(&mut self, name: &str, value: String) {
         self.params.retain(|(other, _)| other != name);
         self.origins.retain(|(other, _)| other != name);
+        self.inherited.remove(name);
 
         // A stored function is written `PATH:stored`. All those of a list are in one folder, so the first is enough.
         let first_object = value.split_inclusive(":stored,").next().unwrap_or_default();
@@ -169,8 +174,8 @@ impl Program {
         paths.finish(&mut lowered);
 
         // A stored run does not tell the user's overrides from those that were added here.
-        let given =
-            if self.is_stored { vec![] } else { Vec::from_iter(self.params.iter().map(|(name, _)| name.as_str())) };
+        let names = self.params.iter().map(|(name, _)| name.as_str());
+        let given = Vec::from_iter(names.filter(|name| !self.is_stored && !self.inherited.contains_key(*name)));
         let mut compiled = compile::lint(lowered, &Request { overrides: &overrides, ..request }, &given);
         compiled.diagnostics.retain(|d| !rlhf_lang::lint::is_editor_only(d));
         if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
@@ -223,7 +228,8 @@ impl Program {
 
     /// The folder in which the value of an override was written.
     pub(crate) fn origin_folder(&self, name: &str) -> PathBuf {
-        self.origins.iter().find(|(other, _)| other == name).map_or(".".into(), |(_, origin)| origin.folder.clone())
+        let of_file = self.origins.iter().find(|(other, _)| other == name).map(|(_, origin)| &origin.folder);
+        of_file.or(self.inherited.get(name)).cloned().unwrap_or(".".into())
     }
 
     /// Whether this is a shipped algorithm, unedited.
@@ -294,6 +300,16 @@ pub fn given(value: &Const) -> String {
         Const::Float(f) => f.to_string(),
         Const::Text(text) => text.clone(),
     }
+}
+
+/// The overrides that a run stores.
+pub(crate) fn overrides_of(graph: &Graph) -> Overrides {
+    graph
+        .params
+        .iter()
+        .filter(|param| param.overridden)
+        .map(|param| (param.name.clone(), given(&param.value)))
+        .collect()
 }
 
 /// Returns the text of a shipped algorithm.

@@ -9,6 +9,7 @@ pub mod coupling;
 pub mod doctor;
 pub mod estimate;
 pub mod eval_row;
+pub mod inheritance;
 mod iteration_overlap;
 pub mod job;
 pub mod kv_cache;

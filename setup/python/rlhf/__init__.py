@@ -17,7 +17,7 @@ from ._run_dir import RunDir, load_run
 
 __all__ = [
     "Batch", "Diagnostic", "Done", "Error", "Eval", "Event", "Iteration", "Plan", "Recorded", "Run", "RunDir", "Saved",
-    "check", "load_run", "plan", "resume", "run", "show_rows",
+    "branch", "check", "load_run", "plan", "resume", "run", "show_rows",
 ]  # fmt: skip
 
 
@@ -71,13 +71,17 @@ def run(
 ) -> Run:  # fmt: skip
     """Starts training and returns at once. Unless `quiet`, a notebook or `sys.stderr` shows its progress."""
     flags = {"out": out, "iterations": iterations, "seed": seed, "device": device, "ranks": ranks, "dtype": dtype}
-    objects = Objects()
-    try:
-        command = objects.command("run", {**flags, **options, "json": True}, program, params, more)
-        return Run(command, out, quiet=quiet, objects=objects)
-    except BaseException:
-        objects.close()
-        raise
+    return _start({**flags, **options}, program, params, more, out, quiet=quiet)
+
+
+def branch(
+    state: StrPath, program: StrPath | None = None, /, *, out: StrPath | None = None, iterations: int | None = None,
+    device: str | None = None, ranks: int | None = None, quiet: bool = False,
+    params: Params = NONE, options: Arguments = NONE, **more: object,
+) -> Run:  # fmt: skip
+    """Starts a new run from a state such as `"runs/grpo-1@250"`. The params and the program replace those of that run."""
+    flags = {"from": state, "out": out, "iterations": iterations, "device": device, "ranks": ranks}
+    return _start({**flags, **options}, program, params, more, out, quiet=quiet)
 
 
 def resume(
@@ -87,3 +91,15 @@ def resume(
     """Resumes a run from its last save. `steps=` or `epochs=` extends it; like `iterations`, they count from its beginning."""
     flags = {"resume": directory, "iterations": iterations, **options, "json": True}
     return Run(arguments("run", flags, more=length), directory, quiet=quiet)
+
+
+def _start(
+    flags: Arguments, program: StrPath | None, params: Params, more: Arguments, out: StrPath | None, *, quiet: bool
+) -> Run:
+    objects = Objects()
+    try:
+        command = objects.command("run", {**flags, "json": True}, program, params, more)
+        return Run(command, out, quiet=quiet, objects=objects)
+    except BaseException:
+        objects.close()
+        raise

@@ -23,7 +23,7 @@ class Objects:
     def __init__(self) -> None:
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
-    def command(self, verb: str, flags: Arguments, program: StrPath, params: Params, more: Arguments) -> list[str]:
+    def command(self, verb: str, flags: Arguments, program: StrPath | None, params: Params, more: Arguments) -> list[str]:
         """Builds a command line, with files in place of objects."""
         if isinstance(params, Mapping):
             more = dict(**params, **more)
@@ -35,7 +35,7 @@ class Objects:
             more = {**more, "task": self._write("task", "rlhf", [str(task)])}
 
         objects = {name: value for name, value in more.items() if not _is_scalar(value)}
-        sources = _sources(program, more.get("task")) if objects else {}
+        sources = _sources(program, more.get("task"), flags.get("from")) if objects else {}
         files = {name: self._store(name, value, sources) for name, value in objects.items()}
         return arguments(verb, flags, program, params, {**more, **files})
 
@@ -119,7 +119,8 @@ def _is_file_name(value: object) -> bool:
     return is_glob or isinstance(value, str | os.PathLike) and os.path.exists(os.path.expanduser(value))
 
 
-def _sources(program: StrPath, task: object) -> dict[str, str]:
+def _sources(program: StrPath | None, task: object, parent: object) -> dict[str, str]:
     """The keyword of each item that can be replaced, by its name."""
     chosen = {"task": task} if isinstance(task, str | os.PathLike) else {}
-    return dict(json.loads(output(arguments("run", {"help": True, "json": True}, program, {}, chosen)))["sources"])
+    flags = {"from": parent, "help": True, "json": True}
+    return dict(json.loads(output(arguments("run", flags, program, {}, chosen)))["sources"])

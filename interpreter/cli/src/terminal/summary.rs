@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_base::eval_rows;
+use rlhf_base::{eval_rows, kept_states};
+use rlhf_driver::run_dir::branch_point;
 use rlhf_driver::{RunDir, RunSummary, Status, shell};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{BEST, CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
@@ -102,6 +103,11 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
             rows.push(("evaluate", format!("rlhf run --resume {quoted} --iterations 0")));
         }
         rows.push(("resume", format!("rlhf run --resume {quoted}")));
+    }
+    if !kept_states::iterations(dir).is_empty()
+        && let Some((command, iterations)) = branch_point::command(dir)
+    {
+        rows.push(("go back", format!("{command}  (N: {iterations})")));
     }
 
     let width = rows.iter().map(|(label, _)| label.chars().count()).max();

@@ -85,7 +85,10 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
 
     if !changes.is_empty() {
         let shown = dir.display().to_string();
-        let resume = format!("`rlhf run --resume {}` resumes it with its original settings; ", shell::quoted(&shown));
+        let resume = format!(
+            "`rlhf run --resume {0}` resumes it with its original settings, and `rlhf run --from {0}` branches it with others; ",
+            shell::quoted(&shown)
+        );
         let resume = if has_save { resume.as_str() } else { "" };
         return Err(Error::usage(
             format!("`{shown}` was started with different settings: {}", changes.join("; ")),

@@ -12,10 +12,15 @@ const LOSSES: [&str; 9] = ["loss", "nll", "kl", "error", "errors", "mse", "mae",
 /// Returns the requested retention. A resumed run keeps the settings that are not given again.
 pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> Result<Keep> {
     let stored = earlier.map(|job| job.keep.clone()).unwrap_or_default();
-    let best = options.keep_best.as_deref().map(|word| parse_criterion(word, graph));
+    // A branch may no longer log the metric of its parent.
+    let word = options.keep_best.clone().or(stored.best.map(|criterion| match criterion {
+        Criterion::Max(metric) => format!("max:{metric}"),
+        Criterion::Min(metric) => format!("min:{metric}"),
+    }));
+    let best = word.map(|word| parse_criterion(&word, graph));
     Ok(Keep {
         last: options.keep.unwrap_or(stored.last),
-        best: best.transpose()?.or(stored.best),
+        best: best.transpose()?,
         optimizer: options.keep_optimizer || stored.optimizer,
         every: options.keep_every.or(stored.every),
         restarts_best: false,

@@ -3,6 +3,7 @@
 //! Each launch of the ranks goes through `validate`, `prepare` and `supervise`; `restarts` repeats them.
 
 mod address_space;
+mod branch;
 mod changed_inputs;
 mod continuation;
 mod device;
@@ -37,9 +38,12 @@ use std::thread::JoinHandle;
 
 use crate::hardware::gpus;
 use crate::launch::{Inbox, LauncherEnv, LocalRanks, StopHandle};
+use crate::params::Params;
 use crate::plan::allocation::Allocation;
 use crate::program::Overrides;
+use crate::run_dir::branch_point::BranchPoint;
 use crate::{Error, Program, Result};
+pub use branch::Branch;
 pub(crate) use continuation::all_changes;
 pub use device::{check_all_reduce, requested_device};
 pub use event::{Event, RunSummary, Status};
@@ -85,6 +89,24 @@ pub fn resume(dir: impl AsRef<Path>, options: &RunOptions) -> Result<Run> {
 /// As for [`resume`]; also if a param is not the length, or makes the run shorter.
 pub fn extend(dir: impl AsRef<Path>, length: &[(String, String)], options: &RunOptions) -> Result<Run> {
     PendingRun::of(Origin::Resumed(dir.as_ref().into(), length.into()), options)?.start()
+}
+
+/// Starts a new run from a state of another, as `rlhf run --from RUN@ITERATION` does. It has the parent's params under `params`,
+/// and the parent's program unless `program` replaces it. [`RunOptions::seed`] is ignored.
+///
+/// # Errors
+///
+/// As for [`start`]; also if there is no such state, or it does not fit the models.
+pub fn branch(
+    from: impl AsRef<Path>,
+    program: Option<&Program>,
+    params: &[(String, String)],
+    options: &RunOptions,
+) -> Result<Run> {
+    let mut branch =
+        Branch { from: BranchPoint::parse(from.as_ref()), program: program.cloned(), params: Params::default() };
+    params.iter().for_each(|(name, value)| branch.params.set(name, [value.clone()]));
+    PendingRun::of(Origin::Branch(branch), options)?.start()
 }
 
 /// A run in progress, and the iterator over its [`Event`]s. Training does not wait for the events to be read.
@@ -149,7 +171,8 @@ impl PendingRun {
         PendingRun::of(Origin::New(program.clone()), options)
     }
 
-    fn of(origin: Origin, options: &RunOptions) -> Result<PendingRun> {
+    /// [`PendingRun::new`] for a run of any origin.
+    pub fn of(origin: Origin, options: &RunOptions) -> Result<PendingRun> {
         options.validate()?;
         let launched = LauncherEnv::detect()?;
 
@@ -162,7 +185,13 @@ impl PendingRun {
         }
 
         let is_one_of_several = launched.as_ref().is_some_and(|launched| launched.tasks > 1);
-        let is_resumed = matches!(origin, Origin::Resumed(..));
+        if is_one_of_several && matches!(origin, Origin::Branch(_)) && !has_directory {
+            return Err(Error::usage(
+                "the processes of a branch need an explicit run directory",
+                "add `--out DIR`, on a volume that all machines share",
+            ));
+        }
+        let is_resumed = !matches!(origin, Origin::New(_));
         if options.only_rank.is_some() && (is_one_of_several || is_resumed) {
             return Err(Error::usage(
                 "`--only-rank` starts a new run in one process",
@@ -217,6 +246,7 @@ pub enum Origin {
     New(Program),
     /// A run directory, and the params that extend its run.
     Resumed(PathBuf, Overrides),
+    Branch(Branch),
 }
 
 impl Request {

@@ -31,7 +31,7 @@ pub fn checkpoints(
     workload::per_model(graph, |preceding, model, checkpoint, span| {
         let parts = Parts::of(model);
         let model_index = preceding.len();
-        let original = earlier.and_then(|job| job.checkpoints.get(model_index));
+        let original = earlier.and_then(|job| job.checkpoints.get(model_index)).filter(|dir| !dir.is_empty());
         if let Some(kept) = original.filter(|dir| hub::has_parts(Path::new(dir), parts)) {
             return Ok(kept.into());
         }

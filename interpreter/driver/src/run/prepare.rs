@@ -20,6 +20,7 @@ use rlhf_plan::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_workers::python;
 use serde::Serialize;
 
+use super::branch::second_stage;
 use super::changed_inputs::LaunchInputs;
 use super::device::{self, DeviceChoice};
 use super::placing::{self, Placed, Placing};
@@ -108,14 +109,18 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let mut job_file = format!("{RANKS}/{}.json", local.first);
     if is_first {
         lock.iter().try_for_each(DirectoryLock::check)?;
-        make_room(&out, &job, earlier.as_ref(), &shapes, reporter)?;
+        make_room(&out, &job, validated.resumed(), &shapes, reporter)?;
         reporter.notices(validated.notices.iter().chain(&placed.notices).cloned());
         reporter.notices(options.without_effect(&job));
 
         let summary = &mut reporter.summary;
         let opened = open_records(options, &validated, &job, &checkpoints, summary);
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
+        if let Some(branch) = &validated.branch {
+            reporter.notices(branch.write(&job, opened)?);
+        }
         inputs = LaunchInputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
+        reporter.notices(second_stage::notice(&validated, &job, &inputs.current));
         job.keep.restarts_best = inputs.restarts_best;
         write_plan(options, &job, &shapes).map_err(|e| unwritable(&out, &e))?;
         write_json(&out, FORECAST, &forecast)?;
@@ -226,7 +231,7 @@ fn assemble_job(
         base: absolute(&program.folder),
         out: out.display().to_string(),
         seed: stored.map_or(options.seed, |job| job.seed),
-        resume: earlier.as_ref().map(|run| absolute(&run.dir.join(RESUME))),
+        resume: earlier.as_ref().map(|_| absolute(&validated.resumed().map_or(out, |run| &run.dir).join(RESUME))),
         // `--iterations 0` evaluates a resumed run where it stands.
         iterations: options.iterations.map(|last| earlier.as_ref().map_or(last, |run| last.max(run.iteration))),
         device: choice.device(),
@@ -327,13 +332,13 @@ pub(super) fn check_iterations_left(options: &RunOptions, earlier: Option<&Store
 /// Returns the run directory: the resumed one, a new one, or the one that the first process creates.
 fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     let options = &request.options;
-    let Validated { program, earlier, .. } = validated;
+    let program = &validated.program;
     let shared = request.launched.as_ref().and_then(|launched| {
         let job = launched.job.as_deref();
         create::shared(options.out.as_deref(), &program.stem, job)
     });
 
-    Ok(match (earlier, request.is_first()) {
+    Ok(match (validated.resumed(), request.is_first()) {
         (Some(earlier), true) => earlier.dir.clone(),
         (Some(earlier), false) => create::join(Some(earlier.dir.clone()))?,
         (None, true) => match options.out.as_deref() {
@@ -354,7 +359,7 @@ fn open_records(
     summary: &mut RunSummary,
 ) -> std::io::Result<Manifest> {
     let out = Path::new(&job.out);
-    let manifest = if let Some(earlier) = &validated.earlier {
+    let manifest = if let Some(earlier) = validated.resumed() {
         let manifest = Manifest::resume(out, earlier.iteration, earlier.extended_from.map(|_| &job.graph))?;
         (summary.steps, summary.evals) = earlier.rewind()?;
         summary.resumed_steps = summary.steps.len();

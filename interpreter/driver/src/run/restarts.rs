@@ -51,7 +51,7 @@ pub(super) fn run(
         reporter.sources = sources.clone();
         reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
         if request.is_first()
-            && let Some(earlier) = &attempt.earlier
+            && let Some(earlier) = attempt.resumed()
         {
             reporter.log.open(&earlier.dir, 0);
         }

@@ -168,7 +168,7 @@ fn check_disk(run: &Validated, options: &RunOptions, keep: &Keep, shapes: &[Mode
     if options.saves_nothing() || options.only_rank.is_some() || shapes.is_empty() {
         return None;
     }
-    let Validated { program, graph, placement, earlier, .. } = run;
+    let Validated { program, graph, placement, .. } = run;
     let settings = SaveSettings {
         graph,
         placement,
@@ -180,6 +180,6 @@ fn check_disk(run: &Validated, options: &RunOptions, keep: &Keep, shapes: &[Mode
         adapters: models::adapters(graph, &program.folder, None),
     };
 
-    let out = earlier.as_ref().map(|earlier| &*earlier.dir).or(options.out.as_deref()).unwrap_or(Path::new("runs"));
+    let out = run.resumed().map(|earlier| &*earlier.dir).or(options.out.as_deref()).unwrap_or(Path::new("runs"));
     Some(disk_space::check(out, &settings, shapes).unwrap_or_else(|error| error.diagnostics))
 }

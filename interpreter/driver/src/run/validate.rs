@@ -13,6 +13,7 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST};
 use rlhf_plan::placement::Placement;
 
+use super::branch::{Branch, NewBranch};
 use super::continuation::{self, Continuation};
 use super::device::{DeviceChoice, check_all_reduce};
 use super::placing::Placing;
@@ -44,8 +45,17 @@ pub struct Validated {
     pub dtype: Dtype,
     /// The run that it resumes.
     pub earlier: Option<StoredRun>,
+    /// Present if `earlier` is the parent of a branch that begins with this launch.
+    pub branch: Option<NewBranch>,
     /// Lock on that run's directory, so that no other process resumes it too.
     pub lock: Option<DirectoryLock>,
+}
+
+impl Validated {
+    /// The run in whose directory this launch continues.
+    pub fn resumed(&self) -> Option<&StoredRun> {
+        self.earlier.as_ref().filter(|_| self.branch.is_none())
+    }
 }
 
 /// Decides whether a request begins a run or resumes one, and checks the program that will run. For a resumed run, it
@@ -78,6 +88,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
             }
         }
         (Origin::New(program), _) => return begin(program),
+        (Origin::Branch(branch), _) => return validate_branch(request, branch, &policy, observer),
         (Origin::Resumed(dir, length), _) => {
             if request.is_first() && policy.relaunch.is_some() {
                 lock::wait_for_release(dir, &policy);
@@ -119,6 +130,38 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     }
     notices.extend_from_slice(&validated.notices);
     Ok(Some(Validated { notices, lock, ..validated }))
+}
+
+/// Checks a new branch. With `--continue`, one that has begun is continued like any other run.
+fn validate_branch(
+    request: &Request,
+    branch: &Branch,
+    policy: &FaultPolicy,
+    observer: &dyn Observer,
+) -> Result<Option<Validated>> {
+    let options = &request.options;
+    if let Some(out) = options.out.as_ref().filter(|_| options.continues) {
+        if request.is_first() {
+            lock::wait_for_release(out, policy);
+        }
+        if let Some((program, seed)) = branch.continued_in(out)? {
+            let continued = Request {
+                origin: Origin::New(program),
+                options: RunOptions { seed, ..options.clone() },
+                launched: request.launched.clone(),
+                submitted: request.submitted.clone(),
+                ..*request
+            };
+            return validate(&continued, observer);
+        }
+    }
+
+    let (state, mut new) = branch.check(options)?;
+    let mut validated =
+        check(request, state.program.clone(), Some(state), &mut Session::new(reward_trial(request)), observer)?;
+    validated.warnings.append(&mut new.warnings);
+    validated.notices.append(&mut new.notices);
+    Ok(Some(Validated { branch: Some(new), ..validated }))
 }
 
 /// Decides whether the check runs the program's reward code on the first training rows.
@@ -265,7 +308,8 @@ fn check(
     let dtype = dtype(options, device, earlier.as_ref())?;
 
     let compiled = program.compile();
-    let begins_here = earlier.is_none() && request.is_first();
+    let is_new = earlier.is_none() || matches!(request.origin, Origin::Branch(_));
+    let begins_here = is_new && request.is_first();
     let examples = if begins_here { examples::check(&program, &compiled, Scripts::Run) } else { Default::default() };
     let mut sources = compiled.sources;
     let mut diagnostics = compiled.diagnostics;
@@ -377,6 +421,7 @@ fn check(
         choice,
         dtype,
         earlier,
+        branch: None,
         lock: None,
     })
 }

@@ -9,12 +9,12 @@ use std::{fs, io};
 use rlhf_base::disk;
 use rlhf_lang::display::number::count;
 use rlhf_lang::graph::{Schedule, Scope};
-use rlhf_plan::job::{END_STATE, RESUME};
+use rlhf_plan::job::RESUME;
 
 use super::earlier_models::saved_iteration;
 use super::resume::StoredRun;
 use crate::program::Overrides;
-use crate::{Error, Program, Result};
+use crate::{Error, Program, Result, shell};
 
 impl StoredRun {
     /// Gives the run the length that `params` set. Stores nothing, and changes nothing if it has that length.
@@ -89,7 +89,12 @@ impl StoredRun {
             let refusal = || {
                 Error::usage(
                     format!("`{name}={value}` does not set the length of `{}`", self.dir.display()),
-                    "a run keeps its other params; `steps=N` extends it to N iterations, and `steps=0 epochs=N` to N epochs",
+                    format!(
+                        "a run keeps its other params; `rlhf run --from {} {}` goes on with that value in a branch. \
+                         `steps=N` extends the run to N iterations, and `steps=0 epochs=N` to N epochs",
+                        shell::quoted(&self.dir.display().to_string()),
+                        shell::quoted(&format!("{name}={value}"))
+                    ),
                 )
             };
             let number = value.parse::<u32>().map_err(|_| refusal())? as usize;
@@ -144,9 +149,15 @@ impl StoredRun {
     /// For weights that it does not hold, an end state relies on the models in the run directory. The next save may
     /// replace those models before it replaces the state, so they are hard-linked into the state first.
     pub(crate) fn reopen(&self) -> Result<()> {
-        let state = self.dir.join(END_STATE);
-        let unwritable = |error| Error::unwritable(&state, error, "extending a run needs write permission");
-        for name in &self.exported_models {
+        self.check_exported_models()?;
+        let state = &self.state_dir;
+        let reopened = self.link_exported_models(state).and_then(|()| fs::rename(state, self.dir.join(RESUME)));
+        reopened.map_err(|error| Error::unwritable(state, error, "extending a run needs write permission"))
+    }
+
+    /// Refuses an end state whose models are gone, or were replaced.
+    pub(crate) fn check_exported_models(&self) -> Result<()> {
+        for name in self.exported_models.iter().filter(|_| self.is_complete) {
             let model = self.dir.join(name);
             if !model.is_dir() || saved_iteration(&self.dir, name) != Some(self.iteration) {
                 return Err(Error::usage(
@@ -154,10 +165,17 @@ impl StoredRun {
                     "put it back to extend the run, or start a new run from it with `base=`",
                 ));
             }
-            remove_if_present(&state.join(name)).and_then(|()| disk::link_into(&model, &state)).map_err(unwritable)?;
         }
+        Ok(())
+    }
 
-        fs::rename(&state, self.dir.join(RESUME)).map_err(unwritable)
+    /// Links the models that an end state relies on into the folder `state`.
+    pub(crate) fn link_exported_models(&self, state: &Path) -> io::Result<()> {
+        for name in self.exported_models.iter().filter(|_| self.is_complete) {
+            remove_if_present(&state.join(name))?;
+            disk::link_into(&self.dir.join(name), state)?;
+        }
+        Ok(())
     }
 }
 
@@ -166,7 +184,7 @@ fn remove_if_present(dir: &Path) -> io::Result<()> {
 }
 
 /// Formats a run's length: `30 iterations`, `2 epochs`.
-pub(super) fn length(schedule: Schedule) -> String {
+pub(crate) fn length(schedule: Schedule) -> String {
     match schedule {
         Schedule::Iterations(iterations) => count(iterations, "iteration"),
         Schedule::Epochs(epochs) => count(epochs, "epoch"),

@@ -233,7 +233,7 @@ impl Manifest {
             } else {
                 Err(Error::usage(
                     format!("`{}` has changed since the run began", path.display()),
-                    "a run only resumes unchanged; a new run can start from its model, as in `base=runs/grpo-1/policy`",
+                    "a run only resumes unchanged; restore this copy, and `rlhf run FILE --from RUN` goes on with another program",
                 ))
             }
         };
@@ -243,30 +243,24 @@ impl Manifest {
         };
 
         let libraries = self.libraries.iter().map(library);
-        let overridden = job.graph.params.iter().filter(|param| param.overridden);
         Ok(Program {
             name: self.program.file,
             stem: self.program.name,
             text: read_verified(Path::new(PROGRAM), &self.program.sha256)?,
             folder: PathBuf::from(&job.base),
             file: None,
-            params: overridden.map(|param| (param.name.clone(), program::given(&param.value))).collect(),
+            params: program::overrides_of(&job.graph),
             origins: vec![],
             objects: Some(run.path.clone()),
             is_stored: true,
+            inherited: Default::default(),
             libraries: libraries.collect::<Result<_>>()?,
         })
     }
 
     /// Lists the params with their values, without credentials.
     pub fn param_texts(&self) -> Vec<(String, String)> {
-        let value = |value: &Const| match value {
-            // Learning rates are easier to compare as `2e-5` than as `0.00002`.
-            Const::Float(x) if *x != 0.0 && x.abs() < 1e-3 => format!("{x:e}"),
-            value => text(json!(value)),
-        };
-        let params = self.params.iter();
-        params.map(|(name, v)| (name.clone(), value(v))).collect()
+        self.params.iter().map(|(name, value)| (name.clone(), param_text(value))).collect()
     }
 
     /// Lists the settings that determine a run's results. Source files appear with a prefix of their digest.
@@ -306,6 +300,15 @@ impl Manifest {
     pub fn save(&self, dir: &Path) -> io::Result<()> {
         let text = format!("{:#}\n", secrets::sealed_json(self)?);
         disk::put(&dir.join(MANIFEST), text.as_bytes())
+    }
+}
+
+/// Formats a param's value, without credentials.
+pub fn param_text(value: &Const) -> String {
+    match value {
+        // Learning rates are easier to compare as `2e-5` than as `0.00002`.
+        Const::Float(x) if *x != 0.0 && x.abs() < 1e-3 => format!("{x:e}"),
+        value => text(json!(value)),
     }
 }
 

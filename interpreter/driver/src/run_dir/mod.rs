@@ -1,10 +1,11 @@
 //! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_plan::job`] names its files.
 
 pub mod batches;
+pub mod branch_point;
 pub(crate) mod create;
 pub(crate) mod diagnostics;
 pub(crate) mod earlier_models;
-mod extension;
+pub(crate) mod extension;
 pub(crate) mod failed_plan;
 pub(crate) mod forecast_inputs;
 pub(crate) mod inputs;

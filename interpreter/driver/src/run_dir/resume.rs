@@ -10,9 +10,10 @@ use rlhf_plan::job::{
 };
 use rlhf_plan::placement::Placement;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::manifest::Manifest;
-use super::{RunDir, lock, log_files, unreadable};
+use super::{RunDir, branch_point, lock, log_files, unreadable};
 use crate::{Error, Program, Result};
 
 /// A run as of its last save.
@@ -20,6 +21,10 @@ use crate::{Error, Program, Result};
 pub struct StoredRun {
     /// The run directory.
     pub dir: PathBuf,
+    /// The folder of the save.
+    pub(crate) state_dir: PathBuf,
+    /// Whether the save is the first of a branch, and so its parent's.
+    pub(crate) is_inherited: bool,
     /// The job of its ranks at that save.
     pub job: Job,
     /// The iteration after which it resumes.
@@ -31,7 +36,7 @@ pub struct StoredRun {
     /// Whether the save is the end state of a complete run.
     pub is_complete: bool,
     /// Names of the models that the save has no optimizer state of.
-    pub(super) exported_models: Vec<String>,
+    pub(crate) exported_models: Vec<String>,
     /// The earlier length, if this launch extends the run.
     pub(crate) extended_from: Option<Schedule>,
     /// The iterations of its schedule, if the ranks have stored them.
@@ -48,6 +53,7 @@ pub(super) struct State {
     pub scheduled: Option<usize>,
     #[serde(default)]
     exported_models: Vec<String>,
+    inheritance: Option<IgnoredAny>,
 }
 
 /// The first format of resume states in which rows have an identity.
@@ -56,6 +62,7 @@ const FORMAT_WITH_IDENTITIES: u32 = 7;
 impl StoredRun {
     /// Reads the last save of a run: its resume state, or else the end state that a complete run leaves.
     pub fn read(run: &RunDir) -> Result<StoredRun> {
+        branch_point::refuse_part_of_run(&run.path)?;
         let has_resume_state = || run.path.join(RESUME).exists();
         if !has_resume_state() {
             let complete = StoredRun::read_state(run, END_STATE);
@@ -67,7 +74,7 @@ impl StoredRun {
         StoredRun::read_state(run, RESUME)
     }
 
-    fn read_state(run: &RunDir, folder: &str) -> Result<StoredRun> {
+    pub(super) fn read_state(run: &RunDir, folder: &str) -> Result<StoredRun> {
         let manifest: Manifest = run.json(MANIFEST)?;
         let state_dir = run.path.join(folder);
         if !state_dir.exists() {
@@ -107,6 +114,8 @@ impl StoredRun {
         Ok(StoredRun {
             program: manifest.program(run, &job)?,
             dir: run.path.clone(),
+            state_dir,
+            is_inherited: state.inheritance.is_some(),
             job,
             iteration: state.iteration,
             evaluated: state.evaluated,

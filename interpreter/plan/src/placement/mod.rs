@@ -8,7 +8,7 @@ pub(crate) use place::{beside, like, sampler};
 
 use std::collections::BTreeMap;
 
-use rlhf_graph::{Graph, ModelId, NodeId, NodeKind};
+use rlhf_graph::{Graph, ModelId, Node, NodeId, NodeKind};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};
@@ -54,6 +54,26 @@ impl Placement {
         [self.ranks, self.machine].iter().all(|n| (1..=crate::layout::MAX_DEVICES).contains(n))
             && calls(graph).count() == self.calls.len()
             && calls(graph).all(|(id, _)| self.mesh(id).is_some_and(fits))
+    }
+
+    /// This placement of the graph `before` for the graph `after`. A call takes the mesh of a call of its kind and model,
+    /// by preference of its name. `None` if a model's call has no such counterpart.
+    pub fn carried_over(&self, before: &Graph, after: &Graph) -> Option<Placement> {
+        let role = |graph: &Graph, kind: &NodeKind| {
+            (std::mem::discriminant(kind), model(kind).map(|id| graph.model(id).name.clone()))
+        };
+        let defaults = Placement::widest(after, self.ranks);
+        let mesh_of = |(id, kind): (NodeId, &NodeKind)| {
+            let node = after.dag.node(id);
+            let counterparts = calls(before).filter(|(_, other)| role(before, other) == role(after, kind));
+            let closest = counterparts.map(|(other, _)| other).min_by_key(|other| {
+                let Node { name, scope, .. } = before.dag.node(*other);
+                (*name != node.name, *scope != node.scope, *other != id)
+            });
+            let mesh = closest.map_or(defaults.mesh(id).filter(|_| model(kind).is_none()), |other| self.mesh(other));
+            Some((id.0, *mesh?))
+        };
+        Some(Placement { calls: calls(after).map(mesh_of).collect::<Option<_>>()?, ..self.clone() })
     }
 
     /// The mesh of a call; `None` for a node that runs wherever it is needed.

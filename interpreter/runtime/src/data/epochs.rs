@@ -32,13 +32,16 @@ pub enum RowFilter {
 }
 
 /// The rest of an epoch during which the dataset was edited.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct EditedEpoch {
     epoch: usize,
     /// The iteration and the cursor after which it begins.
     iteration: usize,
     cursor: usize,
     unused: Vec<usize>,
+    /// The rows that the cursor has passed beyond one batch per iteration.
+    #[serde(default)]
+    extra_rows: usize,
 }
 
 impl RowFilter {
@@ -91,8 +94,7 @@ impl Epochs {
         let Some(edited) = self.edited.as_ref().filter(|edited| edited.epoch < epochs) else {
             return epochs * self.batches_per_epoch();
         };
-        let passed = batches(edited.cursor * self.kept_rows / self.rows.max(1), self.batch);
-        (passed + self.iterations(epochs) - edited.iteration).min(epochs * self.batches_per_epoch())
+        self.iterations(epochs) + batches(edited.extra_rows, self.batch)
     }
 
     /// The rows of the epoch at a cursor, and how many of them have been read.
@@ -144,14 +146,14 @@ impl Epochs {
         used
     }
 
-    /// Continues an epoch of the former rows with those that are unused, and with the new ones. `moved` has the position
+    /// Continues an epoch of the `former` rows with those that are unused, and with the new ones. `moved` has the position
     /// of each former row among today's, and `self.edited` is still that of the former rows.
-    pub fn follow_edit(&mut self, moved: &[Option<u32>], iteration: usize, cursor: usize) {
-        let rows = std::mem::replace(&mut self.rows, moved.len());
-        let (epoch, read) = self.locate(cursor);
-        let former = self.rows_of(epoch);
-        self.rows = rows;
-        self.latest.take();
+    pub fn follow_edit(&mut self, mut former: Epochs, moved: &[Option<u32>], iteration: usize, cursor: usize) {
+        former.edited = self.edited.take();
+        let (epoch, read) = former.locate(cursor);
+        let extra_rows = former.extra_rows(iteration, cursor, self.kept_rows as f64 / self.rows as f64);
+        let former = former.rows_of(epoch);
+        let rows = self.rows;
 
         let mut unused = Vec::from_iter(former[read..].iter().filter_map(|row| Some((*moved.get(*row)?)? as usize)));
         let mut is_new = vec![true; rows];
@@ -166,7 +168,15 @@ impl Epochs {
             }
             Order::Seeded(_) => {}
         }
-        self.edited = Some(EditedEpoch { epoch, iteration, cursor, unused });
+        self.edited = Some(EditedEpoch { epoch, iteration, cursor, unused, extra_rows });
+    }
+
+    /// [`EditedEpoch::extra_rows`] at a position, given the share of the rows that the filter may keep.
+    fn extra_rows(&self, iteration: usize, cursor: usize, kept_share: f64) -> usize {
+        let start = EditedEpoch::default();
+        let since = self.edited.as_ref().unwrap_or(&start);
+        let passed = (cursor.saturating_sub(since.cursor) as f64 * kept_share) as usize;
+        since.extra_rows + passed.saturating_sub(iteration.saturating_sub(since.iteration) * self.batch)
     }
 
     /// The epoch at a cursor, and the rows that have been read of it.
@@ -205,8 +215,11 @@ mod tests {
     #[test]
     fn batches_count_added_rows_from_their_epoch_on() {
         // Forty rows became sixty in the middle of the second of three epochs.
-        let mut epochs = Epochs::new(Order::Data, 60, 4, RowFilter::AtRunTime(vec![]));
-        epochs.edited = Some(EditedEpoch { epoch: 1, iteration: 15, cursor: 60, unused: (20..60).collect() });
-        assert_eq!(epochs.batches(3), (40 + 60 + 60) / 4);
+        let of = |rows| Epochs::new(Order::Data, rows, 4, RowFilter::AtRunTime(vec![]));
+        for iteration in [15, 10] {
+            let mut epochs = of(60);
+            epochs.follow_edit(of(40), &Vec::from_iter((0..40).map(Some)), iteration, 60);
+            assert_eq!(epochs.batches(3), (40 + 60 + 60) / 4);
+        }
     }
 }

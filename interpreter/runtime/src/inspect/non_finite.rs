@@ -175,6 +175,8 @@ fn advice(graph: &Graph, origin: &Origin) -> &'static str {
             "a text without a number gives none, and so does what is computed from it; `otherwise:` gives a number"
         }
         Op::Value(_) | Op::Keyed { .. } => "a missing number is none; `if x == x then x else 0` replaces it",
-        _ => "limit the operands with `clamp`; if they grow from iteration to iteration, lower the learning rate",
+        _ => {
+            "limit the operands with `clamp`; if they grow from iteration to iteration, lower the learning rate with `rlhf run --from RUN lr=…`"
+        }
     }
 }

@@ -18,9 +18,10 @@ impl Schedule<'_> {
             let Some(moved) = self.setup.moved_rows.get(&data) else { continue };
 
             for (id, state) in (0..).map(StateId).zip(&graph.states).filter(|(_, state)| state.per == Some(data)) {
+                let Some(stored_state) = stored.states.get(&id) else { continue };
                 let initial = &self.position().states[&id];
                 let mut per_row = initial.numbers()?;
-                let former = moved.iter().zip(stored.states[&id].numbers()?);
+                let former = moved.iter().zip(stored_state.numbers()?);
                 let carried = former.filter_map(|(row, number)| Some(((*row)? as usize, number)));
                 match state.key {
                     Some(column) => set_by_key(&mut per_row, carried, &self.row_keys(data, axis, column)?),

@@ -8,6 +8,7 @@ use rlhf_comm::Group;
 use rlhf_data::{Row, RowReview, SeenRows, Table};
 use rlhf_graph::diag::Code;
 use rlhf_graph::{DataId, RowOrder, Schedule, Scope};
+use rlhf_plan::inheritance::RowReading;
 use rlhf_plan::job::{Event, Job};
 
 use super::row_filter::FixedConditions;
@@ -88,10 +89,7 @@ impl Setup<'_> {
                 Some(_) => RowFilter::AtRunTime(vec![]),
             };
 
-            let order = match graph.order {
-                RowOrder::Shuffled => Order::Seeded(self.job.seed ^ (position as u64) << 48),
-                RowOrder::Data => Order::Data,
-            };
+            let order = seeded(graph.order, self.job.seed, position);
             let rows = self.tables[data.0 as usize].rows();
             self.epochs.insert(data, Epochs::new(order, rows, graph.most(axis).unwrap_or(1), filter));
         }
@@ -124,20 +122,35 @@ impl Setup<'_> {
 
     /// Finds the rows of the resumed state in the datasets as they are now.
     fn follow_edits(&mut self, resumed: &ResumeState) -> Result<()> {
-        let Some(stored) = StoredRows::open(self.job)? else { return Ok(()) };
+        let stored = StoredRows::open(self.job)?;
         for (data, axis, _) in self.graph.loads(Scope::Step) {
-            let Some(epochs) = self.epochs.get_mut(&data) else { continue };
+            let (Some(epochs), Some(reading)) = (self.epochs.get_mut(&data), RowReading::of(self.graph, data)) else {
+                continue;
+            };
             let name = &self.graph.data[data.0 as usize].name;
             let table = &self.tables[data.0 as usize];
-            epochs.edited = stored.edited_epoch(name)?;
-            if resumed.data.get(data.0 as usize).is_none_or(|checksum| table.has_checksum(*checksum)) {
+
+            let mut former_digests = None;
+            if self.anew.contains(name) {
+                former_digests = Some(vec![]);
+            } else if let Some(stored) = &stored {
+                epochs.edited = stored.edited_epoch(name)?;
+                if resumed.data.get(data.0 as usize).is_some_and(|checksum| !table.has_checksum(*checksum)) {
+                    former_digests = stored.digests(name)?;
+                }
+            }
+            let former_reading = resumed.former_reading(name);
+            if former_digests.is_none() && former_reading.is_none() {
                 continue;
             }
 
-            let Some(digests) = stored.digests(name)? else { continue };
-            let moved = rlhf_data::matching_rows(&digests, &table.digests);
-            if digests != *table.digests && self.graph.priority(axis).is_none() {
-                epochs.follow_edit(&moved, resumed.iteration, resumed.cursor_before_queue(name));
+            let digests = former_digests.as_ref().unwrap_or(&table.digests);
+            let moved = rlhf_data::matching_rows(digests, &table.digests);
+            if (*digests != *table.digests || former_reading.is_some()) && self.graph.priority(axis).is_none() {
+                let RowReading { position, batch, is_filtered, order } = former_reading.unwrap_or(reading);
+                let filter = if is_filtered { RowFilter::AtRunTime(vec![]) } else { RowFilter::None };
+                let former = Epochs::new(seeded(order, self.job.seed, position), digests.len(), batch, filter);
+                epochs.follow_edit(former, &moved, resumed.iteration, resumed.cursor_before_queue(name));
             }
             self.moved_rows.insert(data, moved);
         }
@@ -180,5 +193,13 @@ impl Setup<'_> {
                 self.warn(Fault::code(Code::TooFewRows, message).help(help));
             }
         }
+    }
+}
+
+/// The order of the step's dataset at a `position`.
+fn seeded(order: RowOrder, seed: u64, position: usize) -> Order {
+    match order {
+        RowOrder::Shuffled => Order::Seeded(seed ^ (position as u64) << 48),
+        RowOrder::Data => Order::Data,
     }
 }

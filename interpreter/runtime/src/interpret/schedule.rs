@@ -76,9 +76,10 @@ impl<'a> Schedule<'a> {
         &self.position
     }
 
-    /// Moves to a stored position, after the rows of some datasets have `changed`.
+    /// Moves to a stored position, after the rows of some datasets have `changed`. A state that it lacks keeps its initial value.
     pub fn resume(&mut self, mut position: Position, changed: &[DataId]) -> Result<()> {
         self.move_row_states(&mut position)?;
+        position.states = self.position.states.drain().chain(position.states).collect();
         self.position = position.clone();
         for load in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| changed.contains(data)) {
             self.redraw_queue(load, &mut position)?;
@@ -357,10 +358,9 @@ impl<'a> Schedule<'a> {
         );
         let fault = Fault::code(Code::TooFewRows, message).at(graph.expr(filter).span);
         if taken.is_empty() {
-            return Err(fault.help(
-                "resuming would stop here too; a new run with a looser condition can start from the \
-                saved model",
-            ));
+            return Err(
+                fault.help("resuming would stop here too; `rlhf run --from RUN` goes on with a looser condition")
+            );
         }
         // The check warns of a dataset that is too small whatever the condition.
         if taken.len() < row_count {

@@ -79,6 +79,10 @@ impl<'a> Rank<'a> {
         let mut review = (world.rank() == 0).then(|| RowReview::new(&job.graph));
         let tables = read_tables(job, &resumed, review.as_mut())?;
         let mut setup = Setup::load(job, program, world.size(), device, template_time, tables)?;
+        if let Some(inheritance) = &resumed.inheritance {
+            setup.branched_after = Some(resumed.iteration);
+            setup.anew.clone_from(&inheritance.anew);
+        }
         // Fake peers would do none of the work.
         setup.prepare_rows(&resumed, all_ranks.filter(|_| job.only_rank.is_none()).as_deref())?;
         review.map_or(Ok(()), |review| setup.review_rows(review))?;

@@ -71,8 +71,9 @@ impl Window {
         let larger = 4 * limit;
         let param = limit_param(graph, limit);
         let setting = param.map_or(format!("..{larger}"), |param| format!("{}={larger}", param.name));
-        let help =
-            format!("raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some");
+        let help = format!(
+            "raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some. `rlhf run --from RUN` goes on with such a change"
+        );
 
         let warning = Fault::code(Code::ResponsesTruncated, message).help(help);
         match param {

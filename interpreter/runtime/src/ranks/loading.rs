@@ -186,7 +186,7 @@ impl WeightCopies<'_> {
 
     /// Whether a model gets all its weights from the resume state.
     fn is_restored(&self, model: ModelId) -> bool {
-        self.setup.job.resume.is_some() && self.setup.is_stored_whole(model)
+        self.setup.inherits(&self.setup.graph.model(model).name) && self.setup.is_stored_whole(model)
     }
 
     /// The copy among those `loaded` from which another is resharded, so that the checkpoint is read once. All ranks choose the same one.

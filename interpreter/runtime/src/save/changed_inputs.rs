@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_graph::{DataId, Init, ModelId, ModelKind};
+use rlhf_plan::job::Event;
 use rlhf_workers::process::UserCode;
 
 use super::Saver;
+use crate::events;
 use crate::fault::{Fault, Result};
 use crate::model::fingerprint;
 use crate::setup::{Setup, adapter};
@@ -48,6 +50,16 @@ impl Saver<'_> {
 
         for id in self.changed_data() {
             let data = &graph.data[id.0 as usize];
+            // A branch has listed its changes.
+            if self.resumed.inheritance.is_some() {
+                if self.setup.epochs.contains_key(&id) && self.setup.inherits(&data.name) {
+                    events::emit(Event::Note {
+                        text: format!("rows  of `{}`: {}", data.name, self.effect_of_edit(id)),
+                    });
+                }
+                continue;
+            }
+
             let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
             let message = format!("`{}`{images} has changed since the run read it", data.path);
             let message = message
@@ -56,7 +68,8 @@ impl Saver<'_> {
                 } else {
                     ""
                 };
-            self.setup.warn(Fault::new(message).at(data.path_span).help(self.effect_of_edit(id)));
+            let help = format!("the run resumes with the rows as they are now: {}", self.effect_of_edit(id));
+            self.setup.warn(Fault::new(message).at(data.path_span).help(help));
         }
 
         let scripts = UserCode::checksums(&graph.rewards, self.setup.job.base.as_ref());
@@ -86,9 +99,9 @@ impl Saver<'_> {
         Ok(())
     }
 
-    /// The help of the warning about a changed dataset.
+    /// What becomes of the rows of a changed dataset.
     fn effect_of_edit(&self, data: DataId) -> String {
-        let effect = match self.setup.moved_rows.get(&data) {
+        match self.setup.moved_rows.get(&data) {
             Some(moved) => {
                 let remaining = moved.iter().flatten().count();
                 let added = self.setup.tables[data.0 as usize].rows() - remaining;
@@ -101,7 +114,6 @@ impl Saver<'_> {
                 "an earlier version saved only their positions, so this epoch may repeat some and miss others".into()
             }
             None => "a gain counts the prompts that both evaluations have".into(),
-        };
-        format!("the run resumes with the rows as they are now: {effect}")
+        }
     }
 }

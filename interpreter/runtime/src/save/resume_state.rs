@@ -13,6 +13,7 @@ use std::path::Path;
 use rlhf_base::save_index::SaveIndex;
 use rlhf_data::{Split, Table};
 use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, Scope, StateId};
+use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};
@@ -73,6 +74,9 @@ pub struct ResumeState {
     /// The models without tensors in the state of a complete run. To extend it, the driver links their checkpoints into the state.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exported_models: Vec<String>,
+    /// Present in the first state of a branch, which is its parent's in that state's format.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inheritance: Option<Inheritance>,
 }
 
 /// The part of the state that only some ranks know, by the name of a model or a call.
@@ -154,12 +158,40 @@ impl ResumeState {
 
         if state.format_version == 1 {
             // Every iteration took one batch of one dataset.
-            let cursor = step_load(graph).map(|(data, batch)| (graph.data[data].name.clone(), state.iteration * batch));
-            state.cursors.extend(cursor);
+            if let Some((data, batch)) = step_load(graph) {
+                let name = &graph.data[data].name;
+                let batch = state.former_reading(name).map_or(batch, |former| former.batch);
+                state.cursors.insert(name.clone(), state.iteration * batch);
+            }
         } else if !(2..=FORMAT_VERSION).contains(&state.format_version) {
             return Err(unreadable("another version of rlhf wrote it".into()));
         }
+        state.drop_uninherited();
         Ok(state)
+    }
+
+    /// The parent's reading of a dataset, if this branch reads it differently.
+    pub fn former_reading(&self, dataset: &str) -> Option<RowReading> {
+        self.inheritance.as_ref()?.former_readings.get(dataset).copied()
+    }
+
+    fn resamples(&self) -> bool {
+        self.inheritance.as_ref().is_some_and(|inheritance| inheritance.resamples)
+    }
+
+    fn drop_uninherited(&mut self) {
+        let Some(inheritance) = &self.inheritance else { return };
+        if inheritance.resamples {
+            self.cursors = self.cursors.keys().map(|name| (name.clone(), self.cursor_before_queue(name))).collect();
+            self.queues.clear();
+            self.rollouts.clear();
+        }
+        if inheritance.has_other_rewards {
+            self.of_ranks.worst_scores = WorstScores::default();
+        }
+        self.cursors.retain(|name, _| !inheritance.anew.contains(name));
+        self.weights.retain(|name, _| !inheritance.replaced_models.contains(name));
+        self.split.take_if(|_| inheritance.splits_again);
     }
 
     /// The cursor of a dataset before the batches that were read ahead.
@@ -222,6 +254,7 @@ impl Saver<'_> {
             states: states.collect::<Result<_>>()?,
             shards: vec![],
             exported_models: vec![],
+            inheritance: None,
             rollouts: rollouts.iter().map(|node| graph.dag.node(NodeId(*node)).name.clone()).collect(),
         })
     }
@@ -245,7 +278,7 @@ impl Saver<'_> {
 
         let mut states = HashMap::new();
         let graph = self.setup.graph;
-        for (i, state) in graph.states.iter().enumerate() {
+        for (i, state) in graph.states.iter().enumerate().filter(|(_, state)| self.setup.inherits(&state.name)) {
             let text = self.resumed.states.get(&state.name);
             let former_rows = |data: DataId| {
                 self.setup.moved_rows.get(&data).map_or(self.setup.tables[data.0 as usize].rows(), Vec::len)
@@ -267,13 +300,14 @@ impl Saver<'_> {
             // Unlike a prompt, the arguments of a stored episode cannot be compared with its new row.
             let has_episodes = matches!(graph.dag.node(node).kind, NodeKind::Generate { with: Some(_), .. });
             let is_outdated = has_episodes && graph.loads(Scope::Step).any(|(data, ..)| changed_data.contains(&data));
-            if copies.part(copies.id(node)?).is_some() && !is_outdated {
+            if copies.part(copies.id(node)?).is_some() && !is_outdated && !self.resumed.resamples() {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
 
         let pools = (0..graph.data.len() as u32).map(DataId).filter(|data| graph.pool(*data).is_some());
         let pools = pools
+            .filter(|data| self.setup.inherits(&graph.data[data.0 as usize].name))
             .map(|data| Ok((data, super::pools::read(self.setup, data, &stored, &self.resumed.shards)?)))
             .collect::<Result<_>>()?;
 
@@ -309,21 +343,26 @@ impl Saver<'_> {
     pub fn restore(&self, stored: &StoredState, id: CopyId, part: &ModelPart, local: &mut LocalCopy) -> Result<()> {
         let copy = self.setup.program.copy(id);
         let name = &self.setup.graph.model(copy.model).name;
+        if !self.setup.inherits(name) {
+            return Ok(());
+        }
+
         let config = self.setup.model_shape(copy.model);
         let fill = |model: &Model, stored_name: &str, buffer, tensor: &Tensor| {
             stored.fill((model, &config), (name, stored_name), buffer, tensor)
         };
 
         let LocalCopy { model, optimizer, average, interim } = local;
-        let late = self.late_copies(&self.resumed_rollouts());
+        let has_late_weights =
+            !self.resumed.resamples() && self.late_copies(&self.resumed_rollouts()).contains_key(&copy.model);
         if copy.late {
-            if self.resumed.format_version == 1 && model.adapters().is_some() {
+            if self.resumed.format_version == 1 && has_late_weights && model.adapters().is_some() {
                 let merged = interim.insert(Model::blank(&config, model.dtype(), part)?);
                 return fill(merged, LATE, Buffer::Weights, merged.flat());
             }
             // If the rollouts were stored instead of the late weights, load the current weights. They sample any
             // further round that `rounds:` needs.
-            let buffer = if late.contains_key(&copy.model) { LATE } else { WEIGHTS };
+            let buffer = if has_late_weights { LATE } else { WEIGHTS };
             fill(model, buffer, Buffer::Weights, model.trained())?;
             model.after_step();
         } else if let Some(optimizer) = optimizer {

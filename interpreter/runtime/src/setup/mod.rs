@@ -9,7 +9,7 @@ mod unused;
 
 use std::cell::RefCell;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -49,6 +49,9 @@ pub struct Setup<'a> {
     pub epochs: BTreeMap<DataId, Epochs>,
     /// For each of those that has changed since the resumed save: the new position of each former row.
     pub moved_rows: BTreeMap<DataId, Vec<Option<u32>>>,
+    /// In the first launch of a branch: the iteration of its baseline, and the items that begin as in a new run.
+    pub branched_after: Option<usize>,
+    pub anew: BTreeSet<String>,
     /// The names by which rewards take columns that the program does not declare.
     pub reward_parameters: Vec<String>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
@@ -90,6 +93,8 @@ impl<'a> Setup<'a> {
             tables,
             epochs: BTreeMap::new(),
             moved_rows: BTreeMap::new(),
+            branched_after: None,
+            anew: BTreeSet::new(),
             reward_parameters: rlhf_workers::reward::column_parameters(&graph.rewards, job.base.as_ref()),
             scheduled: 0,
             last: 0,
@@ -165,6 +170,11 @@ impl<'a> Setup<'a> {
         program.copy_of.keys().filter_map(|node| Some((*node, program.late_copies(*node).next()?))).collect()
     }
 
+    /// Whether a model, a state, a pool or a dataset of this name continues from a resume state.
+    pub fn inherits(&self, name: &str) -> bool {
+        self.job.resume.is_some() && !self.anew.contains(name)
+    }
+
     /// Whether a resume state has all weights of a model, so that its checkpoint is not read for it.
     pub fn is_stored_whole(&self, model: ModelId) -> bool {
         self.graph.changes(model) && self.graph.model(model).lora.is_none()
@@ -172,7 +182,9 @@ impl<'a> Setup<'a> {
 
     /// Whether an evaluation runs after an iteration. All of them do before the first one and after the last.
     pub fn is_due(&self, eval: usize, iteration: usize) -> bool {
-        iteration.is_multiple_of(self.graph.evals[eval].interval(self.scheduled)) || iteration == self.last
+        iteration.is_multiple_of(self.graph.evals[eval].interval(self.scheduled))
+            || iteration == self.last
+            || Some(iteration) == self.branched_after
     }
 
     /// Whether any evaluation runs after an iteration.

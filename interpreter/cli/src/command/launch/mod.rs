@@ -16,10 +16,12 @@ use rlhf_base::secrets;
 use rlhf_driver::plan::allocation::{Allocation, NamedCluster};
 use rlhf_driver::plan::placement;
 use rlhf_driver::run::{check_all_reduce, requested_device};
+use rlhf_driver::run_dir::branch_point::BranchPoint;
 use rlhf_driver::run_dir::resume::StoredRun;
-use rlhf_driver::{DeviceType, Error, Program, Result, RunDir};
+use rlhf_driver::{DeviceType, Error, Result, RunDir};
 use rlhf_plan::job::Job;
 
+use super::run::program;
 use crate::args::{Cli, ClusterRun, Launch, Plan, Run};
 use crate::{output, words};
 
@@ -158,18 +160,21 @@ const LAUNCH_FLAGS: [&str; 11] = [
 /// the user's arguments; `--ranks`, `--device` and `--restarts` are added where the job implies them.
 fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     let run = &cluster.run;
-    let file = match &run.resume {
-        Some(dir) => {
+    let parent = run.from.as_deref().map(BranchPoint::parse);
+    let file = match (&run.resume, &parent) {
+        (Some(dir), _) => {
             // This refuses a program that is named beside `--resume`.
             super::run::new_length(run)?;
             dir.as_path()
         }
-        None => Path::new(words::program_name(&run.words)?.0),
+        (None, Some(parent)) => parent.run.as_path(),
+        (None, None) => Path::new(words::program_name(&run.words)?.0),
     };
 
     let continued = if run.continues { run.out.as_ref() } else { None };
     let resumed = run.resume.as_ref().or(continued);
-    let stored = resumed.and_then(|dir| StoredRun::read(&RunDir::new(dir)).ok()).map(|earlier| earlier.job);
+    let stored = resumed.and_then(|dir| StoredRun::read(&RunDir::new(dir)).ok());
+    let stored = stored.or_else(|| parent.as_ref()?.read().ok()).map(|earlier| earlier.job);
     let allocation = allocate(cluster, stored.as_ref())?;
     let nodes = allocation.nodes;
     let allocated_gpus = if allocation.device == DeviceType::Cuda { allocation.devices } else { None };
@@ -178,7 +183,8 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     let reserved = gpus.or(allocation.devices).map(|devices| nodes * devices);
     // With `--continue`, a job that reserves devices ignores the stored plan, and is placed on those devices as a new
     // run would be.
-    let uses_stored_plan = run.resume.is_some() || reserved.is_none();
+    let inherits_plan = run.resume.is_some() || parent.is_some();
+    let uses_stored_plan = inherits_plan || reserved.is_none();
     let stored = if uses_stored_plan { stored } else { None };
     let ranks = run.plan.ranks.or_else(|| planned_ranks(run, stored.as_ref(), &allocation)).or(reserved);
     if let Some(ranks) = ranks.filter(|ranks| !ranks.is_multiple_of(nodes)) {
@@ -196,7 +202,7 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     arguments.extend(params_of_files(run)?);
 
     // The search for a plan must be told the number of ranks. A layout, a plan file and a resumed run imply it.
-    let has_plan = run.resume.is_some() || stored.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
+    let has_plan = inherits_plan || stored.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
     let needs_rank_count = !has_plan || run.plan.options().is_auto();
     let stated_ranks = if needs_rank_count { ranks } else { run.plan.ranks };
     if run.plan.ranks.is_none()
@@ -249,12 +255,19 @@ fn params_of_files(run: &Run) -> Result<Vec<String>> {
         return Ok(vec![]);
     }
 
-    let (name, given) = words::program_name(&run.words)?;
+    let (_, given) = words::split(&run.words)?;
     let params = words::params(&given, &run.params)?;
-    let mut overrides = match Program::open(name) {
-        Ok(program) => params.apply(program)?.command_params(),
+    let written = params.overrides()?;
+    let mut overrides = match program(run) {
+        Ok(program) => {
+            let resolved = program.command_params();
+            written
+                .into_iter()
+                .map(|param| resolved.iter().find(|(name, _)| *name == param.0).cloned().unwrap_or(param))
+                .collect()
+        }
         // The program may exist only in the container.
-        Err(_) => params.overrides()?,
+        Err(_) => written,
     };
     overrides.retain(|param| !given.contains(param));
 
@@ -306,14 +319,6 @@ fn forwarded_arguments(words: &[String]) -> Vec<String> {
         }
     }
     kept
-}
-
-/// Opens the program of a new or a resumed run.
-fn program(run: &Run) -> Result<Program> {
-    match &run.resume {
-        Some(dir) => Ok(StoredRun::read(&RunDir::new(dir))?.program),
-        None => words::program(&run.words, &run.params),
-    }
 }
 
 /// Returns the path of this executable, which is the same on all nodes.

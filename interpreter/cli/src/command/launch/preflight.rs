@@ -1,6 +1,7 @@
 //! The checks of a job before it is submitted or printed.
 
-use rlhf_driver::run::{Origin, Submission, check_job};
+use rlhf_driver::run::{Submission, check_job};
+use rlhf_driver::run_dir::branch_point::BranchPoint;
 use rlhf_driver::{Error, Result};
 
 use super::ClusterJob;
@@ -30,11 +31,7 @@ pub fn check(launch: &Launch, args: &Run, job: &ClusterJob) -> Result<()> {
     {
         output::err(&format!("`{file}` is not on this machine, so the job is first checked in its pods\n"));
     } else {
-        let origin = match &args.resume {
-            Some(dir) => Origin::Resumed(dir.clone(), run::new_length(args)?),
-            None => Origin::New(super::program(args)?),
-        };
-        let checked = check_job(origin, &options, allocation, submission)?;
+        let checked = check_job(run::origin(args)?, &options, allocation, submission)?;
         report::print(Format::Human, &checked.sources, &checked.warnings);
     }
 
@@ -48,11 +45,12 @@ pub fn check(launch: &Launch, args: &Run, job: &ClusterJob) -> Result<()> {
 /// to resume, the plan file, the program, or a library that the program imports.
 fn absent_file(args: &Run) -> Option<String> {
     let plan = args.plan.options();
-    if let Some(path) = args.resume.as_deref().into_iter().chain(plan.file()).find(|path| !path.exists()) {
+    let stored_run = args.resume.clone().or_else(|| Some(BranchPoint::parse(args.from.as_ref()?).run));
+    if let Some(path) = stored_run.as_deref().into_iter().chain(plan.file()).find(|path| !path.exists()) {
         return Some(path.display().to_string());
     }
 
-    let Ok(program) = super::program(args) else {
+    let Ok(program) = run::program(args) else {
         return Some(words::program_name(&args.words).ok()?.0.into());
     };
     let compiled = program.compile();

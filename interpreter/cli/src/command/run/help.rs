@@ -15,12 +15,12 @@ use crate::{command, output};
 pub fn print(args: &Run) -> Result<u8> {
     let words = &args.words;
     let mut subcommand = Cli::subcommand(&["run"]);
-    if words.is_empty() {
+    if words.is_empty() && args.from.is_none() {
         output::out(&format!("{}\n", subcommand.render_help()));
         return Ok(0);
     }
 
-    let program = crate::words::program(words, &args.params)?;
+    let program = super::program(args)?;
     if args.output.json {
         let sources = program.compile().replaceable.into_iter().map(|item| (item.name.text, item.keyword.into()));
         output::object(&json!({ "sources": Map::from_iter(sources) }));
@@ -32,7 +32,7 @@ pub fn print(args: &Run) -> Result<u8> {
     if !compiled.file.doc.trim().is_empty() {
         text += &format!("{}\n\n", compiled.file.doc.trim());
     }
-    text += &format!("Usage: rlhf run {} [name=value]... [flags]\n", words[0]);
+    text += &format!("Usage: rlhf run {} [name=value]... [flags]\n", words.first().unwrap_or(&program.stem));
     text += &secrets::mask(&grouped_params(&compiled));
     text += &sources(&compiled);
     let flags = subcommand.help_template("{options}").render_help();

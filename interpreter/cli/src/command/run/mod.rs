@@ -6,7 +6,10 @@ mod watch;
 use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_driver::launch::LauncherEnv;
 use rlhf_driver::program::Overrides;
-use rlhf_driver::{Error, ErrorKind, Level, Result, RunOptions, RunSummary, Status};
+use rlhf_driver::run::{Branch, Origin, PendingRun};
+use rlhf_driver::run_dir::branch_point::BranchPoint;
+use rlhf_driver::run_dir::resume::StoredRun;
+use rlhf_driver::{Error, ErrorKind, Level, Program, Result, RunDir, RunOptions, RunSummary, Status};
 
 use crate::args::Run;
 use crate::report::{self, Format};
@@ -62,16 +65,40 @@ pub fn run(args: &Run) -> Result<u8> {
 }
 
 fn train(args: &Run, options: &RunOptions, mode: Mode) -> Result<RunSummary> {
-    let mut run = match &args.resume {
-        Some(dir) => rlhf_driver::extend(dir, &new_length(args)?, options)?,
-        None => rlhf_driver::start(&words::program(&args.words, &args.params)?, options)?,
-    };
+    let mut run = PendingRun::of(origin(args)?, options)?.start()?;
     let handle = run.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
 
     let mut terminal = Terminal::new(mode);
     run.by_ref().for_each(|event| terminal.show(event));
     run.wait()
+}
+
+/// Returns what the arguments ask to run.
+pub fn origin(args: &Run) -> Result<Origin> {
+    if let Some(dir) = &args.resume {
+        return Ok(Origin::Resumed(dir.clone(), new_length(args)?));
+    }
+    let Some(from) = &args.from else {
+        return Ok(Origin::New(words::program(&args.words, &args.params)?));
+    };
+
+    let (programs, overrides) = words::split(&args.words)?;
+    let program = if programs.is_empty() { None } else { Some(Program::open(words::program_name(&args.words)?.0)?) };
+    Ok(Origin::Branch(Branch {
+        from: BranchPoint::parse(from),
+        program,
+        params: words::params(&overrides, &args.params)?,
+    }))
+}
+
+/// Opens the program of a new run, a resumed one or a branch.
+pub fn program(args: &Run) -> Result<Program> {
+    match origin(args)? {
+        Origin::New(program) => Ok(program),
+        Origin::Resumed(dir, _) => Ok(StoredRun::read(&RunDir::new(dir))?.program),
+        Origin::Branch(branch) => branch.open_program(),
+    }
 }
 
 /// Returns the params given with `--resume`, such as `steps=60`, which extend the run.
@@ -81,7 +108,7 @@ pub fn new_length(args: &Run) -> Result<Overrides> {
         None => Ok(params),
         Some(program) => Err(Error::usage(
             format!("`--resume` cannot be used with a program, and `{program}` was given"),
-            "a run resumes with its stored program; only `steps=N` or `epochs=N` may be added, to extend it",
+            "a run resumes with its stored program; only `steps=N` or `epochs=N` may be added, to extend it. `--from` in place of `--resume` takes another program",
         )),
     }
 }

@@ -1,0 +1,246 @@
+//! Branches: `rlhf run --from RUN@ITERATION`.
+//!
+//! A branch is a new run directory whose first resume state is its parent's, hard-linked. From then on it is a resumed run.
+
+mod differences;
+mod directory;
+pub(super) mod second_stage;
+
+use std::path::Path;
+
+use rlhf_base::files;
+use rlhf_lang::diag::{Code, Diagnostic};
+use rlhf_lang::fmt::same_code;
+use rlhf_lang::graph::{Graph, Schedule};
+use rlhf_plan::job::{END_STATE, Job, PlanOrigin};
+use rlhf_plan::placement::Placement;
+
+use super::RunOptions;
+use super::upgrade::is_shipped_library;
+use crate::params::Params;
+use crate::program::{self, Overrides};
+use crate::run_dir::branch_point::BranchPoint;
+use crate::run_dir::extension::length;
+use crate::run_dir::resume::StoredRun;
+use crate::{Error, PlacementOptions, Program, Result, RunDir, shipped_data};
+use differences::Differences;
+
+const NO_STEP: &str = "there is nothing to run";
+
+/// The request for a branch.
+#[derive(Clone, Debug)]
+pub struct Branch {
+    pub from: BranchPoint,
+    /// The program in place of the parent's.
+    pub program: Option<Program>,
+    /// The params that replace the parent's.
+    pub params: Params,
+}
+
+/// A branch that has passed its checks, and whose directory is yet to be written.
+pub struct NewBranch {
+    from: BranchPoint,
+    differences: Differences,
+    /// The length, if it is not that of the program.
+    extended_to: Option<Schedule>,
+    pub warnings: Vec<Diagnostic>,
+    pub notices: Vec<String>,
+}
+
+impl Branch {
+    /// The program that the branch runs.
+    pub fn open_program(&self) -> Result<Program> {
+        Ok(self.applied_to(&self.from.read()?.program)?.0)
+    }
+
+    /// For `--continue`: if `out` holds this branch already, the program that the command stands for, and its seed. The
+    /// parent is not read, since it may be gone.
+    pub(super) fn continued_in(&self, out: &Path) -> Result<Option<(Program, u64)>> {
+        let run = RunDir::new(out);
+        if !run.is_resumable() && !out.join(END_STATE).exists() {
+            return Ok(None);
+        }
+
+        let is_this_branch = run.history().parent.is_some_and(|parent| {
+            let is_same_iteration = self.from.iteration.is_none_or(|iteration| iteration == parent.iteration);
+            Path::new(&parent.run).file_name() == self.from.run.file_name() && is_same_iteration
+        });
+        if !is_this_branch {
+            let message = format!("`{}` holds a run that did not begin from this state", out.display());
+            return Err(Error::usage(message, "a branch needs a directory of its own; choose another `--out`"));
+        }
+
+        let stored = StoredRun::read(&run)?;
+        let (mut program, length) = self.applied_to(&stored.program)?;
+        program.params.extend(length);
+        Ok(Some((program, stored.job.seed)))
+    }
+
+    /// Compares the request with its parent. Returns the parent's state as a save of the branch's own program.
+    pub(super) fn check(&self, options: &RunOptions) -> Result<(StoredRun, NewBranch)> {
+        let mut state = self.from.read()?;
+        check_state(&state)?;
+        shipped_data::restore(&state.program.text, &state.program.folder);
+        let (before, _) = state.program.compile_graph(NO_STEP)?;
+
+        // The program gets the form of a stored one, so that it equals that of a process which finds the branch on disk.
+        let (given, length) = self.applied_to(&state.program)?;
+        let warnings = warnings_about_arguments(&given);
+        let params = program::overrides_of(&given.compile_graph(NO_STEP)?.0);
+        let program = Program { params, origins: vec![], is_stored: true, ..given };
+        let (mut after, _) = program.compile_graph(NO_STEP)?;
+
+        let written_length = after.schedule;
+        after.schedule = schedule(&state, before.schedule, written_length, &length)?;
+        if options.iterations != Some(0) {
+            check_length(&state, after.schedule)?;
+        }
+        let extended_to = Some(after.schedule).filter(|schedule| *schedule != written_length);
+
+        let differences = Differences::between(&state, &before, &program, &after, options)?;
+        let mut notices = if self.program.is_none() { ignored_edits(&program) } else { vec![] };
+        notices.extend(
+            carry_plan(&mut state.job, &before, &after).filter(|_| options.placement == PlacementOptions::default()),
+        );
+        adapt_job(&mut state.job, &before, after, &differences);
+        state.job.templates.retain(|path, _| files::find(&program.folder, path).is_none());
+
+        state.program = program;
+        state.evaluated = false;
+        Ok((state, NewBranch { from: self.from.clone(), differences, extended_to, warnings, notices }))
+    }
+
+    /// Applies the request to a `stored` program. Also returns `steps=` or `epochs=`, if that is no param of the result.
+    fn applied_to(&self, stored: &Program) -> Result<(Program, Overrides)> {
+        if self.program.is_none() && self.params.values.is_empty() {
+            return Ok((stored.clone(), vec![]));
+        }
+
+        let mut program = self.program.clone().unwrap_or_else(|| Program { params: vec![], ..stored.clone() });
+        let own_params = std::mem::replace(&mut program.params, stored.params.clone());
+        program.is_stored = false;
+        program.objects.clone_from(&stored.objects);
+        program.inherited = stored.params.iter().map(|(name, _)| (name.clone(), stored.folder.clone())).collect();
+        own_params.into_iter().for_each(|(name, value)| program.set_param(&name, value));
+
+        if self.params.values.contains_key("task") {
+            program.libraries.retain(|(name, _)| is_shipped_library(name));
+        }
+        // The parent's `steps=` would take precedence.
+        if self.params.values.contains_key("epochs") {
+            program.params.retain(|(name, _)| name != "steps");
+        }
+        let mut program = self.params.apply(program)?;
+
+        // Another program or task may lack some of the parent's params.
+        let declared = program.compile().params;
+        let is_unknown = |name: &str| declared.iter().all(|param| param.name != name);
+        program.params.retain(|(name, _)| !(is_unknown(name) && program.inherited.contains_key(name)));
+        let length =
+            program.params.extract_if(.., |(name, _)| is_unknown(name) && ["steps", "epochs"].contains(&&**name));
+        let length = length.collect();
+        Ok((program, length))
+    }
+}
+
+fn check_state(state: &StoredRun) -> Result<()> {
+    if state.is_inherited {
+        let message = format!("`{}` is a branch that has not saved a state of its own yet", state.dir.display());
+        return Err(Error::usage(message, "branch from its parent, or resume it first"));
+    }
+    state.check_exported_models()
+}
+
+/// The warnings that a stored program no longer gets, without their places.
+fn warnings_about_arguments(program: &Program) -> Vec<Diagnostic> {
+    let as_stored = Program { is_stored: true, ..program.clone() }.compile().diagnostics;
+    let mut warnings = program.compile().diagnostics;
+    warnings.retain(|warning| as_stored.iter().all(|other| other.message != warning.message));
+    warnings.retain(|warning| warning.has_code_in(&[Code::UnusedParam, Code::AmbiguousInput]));
+    warnings.into_iter().map(|warning| Diagnostic { labels: vec![], ..warning }).collect()
+}
+
+/// The length of the branch, given those that the programs state `before` and `after`. The parent may have been extended.
+fn schedule(parent: &StoredRun, before: Schedule, after: Schedule, given: &Overrides) -> Result<Schedule> {
+    let Some((name, value)) = given.iter().find(|(_, value)| value != "0") else {
+        return Ok(if after == before { parent.job.graph.schedule } else { after });
+    };
+    let count = value
+        .parse::<u32>()
+        .map_err(|_| Error::usage(format!("`{name}={value}` is not a length"), "give a whole number"))?;
+    Ok(if name == "steps" { Schedule::Iterations(count as usize) } else { Schedule::Epochs(count as usize) })
+}
+
+fn check_length(parent: &StoredRun, schedule: Schedule) -> Result<()> {
+    let is_over = match schedule {
+        Schedule::Iterations(count) => count <= parent.iteration,
+        Schedule::Epochs(_) => parent.is_complete && schedule == parent.job.graph.schedule,
+    };
+    if !is_over {
+        return Ok(());
+    }
+    Err(Error::usage(
+        format!("a branch of {} has nothing left to do after iteration {}", length(schedule), parent.iteration),
+        format!(
+            "the length counts from the beginning of the parent; give a greater one, as in `steps={}`",
+            2 * parent.iteration
+        ),
+    ))
+}
+
+/// A notice for each of the user's texts whose file differs from the stored copy that the branch runs.
+fn ignored_edits(program: &Program) -> Vec<String> {
+    let file_name = Path::new(&program.name).file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let main = (file_name, program.text.clone());
+    let is_edited = |(name, stored): &&(String, String)| {
+        program::read(&files::within(&program.folder, name))
+            .is_ok_and(|now| !same_code(&String::from_utf8_lossy(&now), stored))
+    };
+    let edited = program.libraries.iter().chain([&main]).filter(is_edited);
+    edited
+        .map(|(name, _)| {
+            format!(
+                "`{name}` has changed, and the branch runs the parent's copy; name the program to take the new text"
+            )
+        })
+        .collect()
+}
+
+/// Gives the job a placement for the graph `after`. Returns a notice if the parent's is given up.
+fn carry_plan(job: &mut Job, before: &Graph, after: &Graph) -> Option<String> {
+    let new_place = after.place.as_ref().filter(|_| !differences::is_same(&before.place, &after.place));
+    if let Some(placement) = new_place.and_then(|place| Placement::of(after, place).ok()) {
+        job.placement = placement;
+        job.plan_origin = job.plan_origin.map(|_| PlanOrigin::Given);
+        return None;
+    }
+    // Resuming reports a stored placement that is invalid.
+    if !job.placement.is_for(before) {
+        return None;
+    }
+    if let Some(placement) = job.placement.carried_over(before, after) {
+        job.placement = placement;
+        return None;
+    }
+
+    job.placement = Placement::widest(after, job.placement.ranks);
+    job.plan_origin =
+        job.plan_origin.map(|origin| if origin == PlanOrigin::Given { PlanOrigin::GivenRanks } else { origin });
+    (job.placement.ranks > 1)
+        .then(|| "the parent's plan lacks a call of this program, so the branch is placed anew".into())
+}
+
+/// Makes the parent's job one of the graph `after`. A model with an empty checkpoint is resolved as in a new run.
+fn adapt_job(job: &mut Job, before: &Graph, mut after: Graph, differences: &Differences) {
+    let indices = Vec::from_iter(after.models.iter().map(|model| {
+        let index = before.models.iter().position(|other| other.name == model.name);
+        index.filter(|_| !differences.inheritance.replaced_models.contains(&model.name))
+    }));
+    job.checkpoints =
+        indices.iter().map(|index| index.and_then(|at| job.checkpoints.get(at).cloned()).unwrap_or_default()).collect();
+    job.adapters = indices.iter().map(|index| job.adapters.get((*index)?)?.clone()).collect();
+
+    let predates_identities = job.graph.data.iter().any(|data| data.options.predates_identities);
+    after.data.iter_mut().for_each(|data| data.options.predates_identities = predates_identities);
+    job.graph = after;
+}

@@ -1,0 +1,49 @@
+//! How the ranks of a branch read the state of its parent. It is in `state.json` until the branch has saved a state of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rlhf_graph::{DataId, Graph, RowOrder, Scope};
+use serde::{Deserialize, Serialize};
+
+/// The parts of a state that do not carry over as they are.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Inheritance {
+    /// The names of the models, states, pools and datasets that begin as in a new run.
+    pub anew: BTreeSet<String>,
+    /// The parent's reading of each dataset that the branch reads differently.
+    pub former_readings: BTreeMap<String, RowReading>,
+    /// Whether the responses in flight and their queued batches are dropped.
+    pub resamples: bool,
+    /// Whether the worst scores so far are those of other rewards.
+    pub has_other_rewards: bool,
+    /// The frozen models that have another checkpoint.
+    pub replaced_models: BTreeSet<String>,
+    /// Whether the held-out share is drawn again.
+    pub splits_again: bool,
+}
+
+/// The settings that decide which row a dataset's cursor points at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowReading {
+    /// The dataset's position among those of the step, which seeds its order.
+    pub position: usize,
+    /// The rows of a batch.
+    pub batch: usize,
+    /// Whether it has a `where`.
+    pub is_filtered: bool,
+    /// Whether epochs are shuffled.
+    pub order: RowOrder,
+}
+
+impl RowReading {
+    /// The reading of a dataset, if the step reads it.
+    pub fn of(graph: &Graph, data: DataId) -> Option<RowReading> {
+        let (position, (_, axis, filter)) = graph.loads(Scope::Step).enumerate().find(|(_, load)| load.0 == data)?;
+        Some(RowReading {
+            position,
+            batch: graph.most(axis).unwrap_or(1),
+            is_filtered: filter.is_some(),
+            order: graph.order,
+        })
+    }
+}
