@@ -1,5 +1,6 @@
 """Keeps a launch on the code that it began with. The first worker to import a local file copies it for all later ones."""
 
+import ast
 import contextlib
 import hashlib
 import os
@@ -36,6 +37,9 @@ class PinnedCode:
             staged = copy.with_suffix(f".{os.urandom(8).hex()}")
             staged.write_bytes(source)
             staged.replace(copy)
+            # A function may import a module only after hours.
+            for neighbour in imported_neighbours(file, source):
+                self.source(neighbour)
         return source
 
     def is_unchanged(self, file: Path) -> bool:
@@ -43,3 +47,17 @@ class PinnedCode:
             return file.stat().st_ctime < self.started
         except OSError:
             return False
+
+
+def imported_neighbours(file: Path, source: bytes) -> list[Path]:
+    """The files beside and below a file that its import statements name."""
+    try:
+        nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):
+        return []
+
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    for node in (node for node in nodes if isinstance(node, ast.ImportFrom)):
+        names += [f"{node.module or ''}.{name}" for name in ["", *(alias.name for alias in node.names)]]
+    stems = [file.parent.joinpath(*name.split(".")) for name in names]
+    return [path for stem in stems for path in (Path(f"{stem}.py"), stem / "__init__.py") if path.is_file()]
