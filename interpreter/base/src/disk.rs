@@ -49,8 +49,29 @@ pub fn link_as(from: &Path, to: &Path) -> std::io::Result<()> {
     } else if std::fs::hard_link(from, to).is_err() {
         std::fs::copy(from, to)?;
         std::fs::File::open(to)?.sync_all()?;
+        crate::progress::advance();
     }
     Ok(())
+}
+
+/// Whether a directory's file system has hard links. Without them, as on a mounted bucket, kept checkpoints are copies.
+pub fn has_hard_links(dir: &Path) -> bool {
+    let link = |file: tempfile::NamedTempFile| {
+        tempfile::Builder::new().make_in(dir, |link| std::fs::hard_link(file.path(), link)).is_ok()
+    };
+    tempfile::NamedTempFile::new_in(dir).is_ok_and(link)
+}
+
+/// The free space of a directory's file system. Some network file systems report none.
+pub fn free_bytes(dir: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// The first of `dir/PREFIX-1`, `dir/PREFIX-2`, … that does not exist.
+pub fn unused_path(dir: &Path, prefix: &str) -> PathBuf {
+    let mut paths = (1..).map(|number| dir.join(format!("{prefix}-{number}")));
+    paths.find(|path| path.symlink_metadata().is_err()).expect("numbers outlast files")
 }
 
 /// A folder for one purpose in `RLHF_CACHE`, or else in `rlhf/` of the user's cache directory, if there is one.

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rlhf_base::kept_states;
+use rlhf_base::{disk, kept_states};
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::display::number::bytes;
@@ -21,19 +21,15 @@ const RUN_FILE_BYTES: f64 = 131_072.0;
 /// Refuses a run that could not save its models even once, and warns if later saves would fail. `out` need not exist yet.
 pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
     let existing = out.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-    // Some network file systems report no size.
-    let Some(disk) = rustix::fs::statvfs(existing).ok().filter(|disk| disk.f_blocks > 0) else {
-        return Ok(vec![]);
-    };
+    let Some(free) = disk::free_bytes(existing) else { return Ok(vec![]) };
     // What an interrupted save has left in staging folders counts as free, and kept states yield to a save.
-    let free = disk.f_bavail as f64 * disk.f_frsize as f64
-        + used_bytes(out, |name| name.starts_with(STAGING) || name == kept_states::FOLDER);
+    let free = free as f64 + used_bytes(out, |name| name.starts_with(STAGING) || name == kept_states::FOLDER);
 
     // Between saves, the disk holds the kept checkpoints, the latest models and the resume state. The latest models take
     // no space of their own if they are hard-linked with a kept checkpoint.
     let size = SaveSize::of(settings, shapes);
     let keep = settings.keep;
-    let is_latest_linked = keep.last > 0 && has_hard_links(existing);
+    let is_latest_linked = keep.last > 0 && disk::has_hard_links(existing);
     let latest_copies = if is_latest_linked { 0.0 } else { 1.0 };
     let versions = settings.kept() as f64 + latest_copies;
     let retained = versions * size.models + size.state;
@@ -71,14 +67,6 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
         return Err(error.into());
     }
     Ok(vec![as_warning(error)])
-}
-
-/// Whether a directory's file system has hard links. Without them, as on a mounted bucket, kept checkpoints are copies.
-fn has_hard_links(dir: &Path) -> bool {
-    let link = |file: tempfile::NamedTempFile| {
-        tempfile::Builder::new().make_in(dir, |link| std::fs::hard_link(file.path(), link)).is_ok()
-    };
-    tempfile::NamedTempFile::new_in(dir).is_ok_and(link)
 }
 
 /// Sums the sizes of those entries of `dir` whose names are wanted, with everything below them. A file with n hard

@@ -80,8 +80,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
         return Ok(vec![]);
     }
 
-    let mut folders = (1..).map(|number| dir.join(format!("earlier-{number}")));
-    let earlier = folders.find(|folder| folder.symlink_metadata().is_err()).expect("numbers outlast folders");
+    let earlier = disk::unused_path(dir, "earlier");
     fs::create_dir(&earlier)?;
 
     // Hard links suffice for these files: the new run replaces them by renaming, which leaves the links intact.

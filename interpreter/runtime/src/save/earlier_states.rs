@@ -2,11 +2,14 @@
 //!
 //! A kept state is hard-linked with the resume state that it was, so it takes room only after the next save.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use rlhf_base::{disk, kept_states, untrusted};
+use rlhf_graph::display::number;
 use rlhf_plan::job::{Event, Job, PROGRAM, RESUME, STAGING};
 
 use super::directory::publish;
@@ -24,35 +27,58 @@ pub struct EarlierStates {
     out: PathBuf,
     /// The value of `--keep-every`.
     every: Option<usize>,
+    obstacle_note: Once,
 }
 
 impl EarlierStates {
     pub fn of(job: &Job) -> EarlierStates {
-        EarlierStates { out: PathBuf::from(&job.out), every: job.keep.every }
+        EarlierStates { out: PathBuf::from(&job.out), every: job.keep.every, obstacle_note: Once::new() }
     }
 
     /// Keeps the resume state that was just saved, if one is due, and thins the others. A failure is a warning.
     pub fn saved(&self, iteration: usize) {
-        if iteration > 0
-            && self.is_due(iteration)
-            && let Err(fault) = self.keep(iteration).and_then(|()| self.thin())
-        {
+        if iteration == 0 || !self.is_due(iteration) {
+            return;
+        }
+
+        if let Some(obstacle) = self.obstacle() {
+            self.obstacle_note
+                .call_once(|| note(format!("no state for `--from` after iteration {iteration}: {obstacle}")));
+        } else if let Err(fault) = self.keep(iteration).and_then(|()| self.thin()) {
             events::emit(fault.warning());
         }
     }
 
-    /// Removes states until a save fits that is as large as the `folders` that it replaces.
+    /// Removes states if that makes room for a save as large as the `folders` that it replaces.
     pub fn make_room<'f>(&self, folders: impl Iterator<Item = &'f str>) {
-        let needed: u64 = folders.map(|name| folder_bytes(&self.out.join(name))).sum();
-        while self.free_bytes().is_some_and(|free| free < needed) && self.yield_to_save() {}
+        let states = self.out.join(kept_states::FOLDER);
+        let Some(free) = disk::free_bytes(&states) else { return };
+        let needed: u64 = folders.map(|name| all_bytes(&self.out.join(name))).sum();
+
+        if needed > free
+            && let Some(allowed) = unshared_bytes(&states).checked_sub(needed - free)
+        {
+            while unshared_bytes(&states) > allowed && self.yield_to_save() {}
+        }
     }
 
-    /// Removes one state for a save that lacks room. Returns whether there was one.
+    /// Removes one state for a save that lacks room. Returns whether there was one that frees any.
     pub fn yield_to_save(&self) -> bool {
-        let Ok(Some(iteration)) = self.remove_one() else { return false };
-        let text = format!("keep  the state of iteration {iteration} is removed, to make room for a save");
-        events::emit(Event::Note { text });
+        let mut iterations = kept_states::iterations(&self.out);
+        iterations.retain(|iteration| unshared_bytes(&kept_states::path(&self.out, *iteration)) > 0);
+        let Ok(Some(iteration)) = self.remove_one(&iterations) else { return false };
+        note(format!("the state of iteration {iteration} is removed, to make room for a save"));
         true
+    }
+
+    /// The reason not to keep the resume state.
+    fn obstacle(&self) -> Option<String> {
+        let state = all_bytes(&self.out.join(RESUME));
+        if state > self.allowance() {
+            return Some(format!("its {} are over a quarter of the free disk", number::bytes(state)));
+        }
+        let would_copy = self.every.is_none() && !disk::has_hard_links(&self.out);
+        would_copy.then(|| "this disk has no hard links; `--keep-every N` makes copies".into())
     }
 
     fn is_due(&self, iteration: usize) -> bool {
@@ -73,43 +99,40 @@ impl EarlierStates {
     }
 
     fn thin(&self) -> Result<()> {
-        while self.every.is_none() && kept_states::iterations(&self.out).len() > DEFAULT_COUNT {
-            self.remove_one()?;
-        }
+        let allowance = self.allowance();
+        loop {
+            let iterations = kept_states::iterations(&self.out);
+            let is_too_large = all_bytes(&self.out.join(kept_states::FOLDER)) > allowance;
+            if !is_too_large && (self.every.is_some() || iterations.len() <= DEFAULT_COUNT) {
+                return Ok(());
+            }
 
-        while self.exceeds_share()
-            && let Some(iteration) = self.remove_one()?
-        {
+            let Some(iteration) = self.remove_one(&iterations)? else { return Ok(()) };
             if self.every.is_some() {
-                let text = format!(
-                    "keep  the state of iteration {iteration} is removed: states may take a quarter of the free disk"
-                );
-                events::emit(Event::Note { text });
+                note(format!(
+                    "the state of iteration {iteration} is removed: states may take a quarter of the free disk"
+                ));
             }
         }
-        Ok(())
     }
 
-    /// Whether the states take too much, once the newest is no longer the resume state.
-    fn exceeds_share(&self) -> bool {
-        let kept = folder_bytes(&self.out.join(kept_states::FOLDER));
-        let linked = folder_bytes(&self.out.join(RESUME));
-        self.free_bytes().is_some_and(|free| kept as f64 > DISK_SHARE * (free + kept.saturating_sub(linked)) as f64)
+    /// The bytes that all kept states may take.
+    fn allowance(&self) -> u64 {
+        let taken = unshared_bytes(&self.out.join(kept_states::FOLDER));
+        disk::free_bytes(&self.out).map_or(u64::MAX, |free| (DISK_SHARE * free.saturating_add(taken) as f64) as u64)
     }
 
-    /// Removes the most dispensable state. It is renamed first, so that no branch begins from a part of it.
-    fn remove_one(&self) -> io::Result<Option<usize>> {
-        let Some(iteration) = most_dispensable(&kept_states::iterations(&self.out)) else { return Ok(None) };
+    /// Removes the most dispensable of some states. It is renamed first, so that no branch begins from a part of it.
+    fn remove_one(&self, iterations: &[usize]) -> io::Result<Option<usize>> {
+        let Some(iteration) = most_dispensable(iterations) else { return Ok(None) };
         let removed = self.out.join(format!("{STAGING}removed-{iteration}"));
         fs::rename(kept_states::path(&self.out, iteration), &removed)?;
         fs::remove_dir_all(removed).map(|()| Some(iteration))
     }
+}
 
-    /// `None` on a network file system that reports no size.
-    fn free_bytes(&self) -> Option<u64> {
-        let disk = rustix::fs::statvfs(&self.out).ok().filter(|disk| disk.f_blocks > 0)?;
-        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
-    }
+fn note(text: String) {
+    events::emit(Event::Note { text: format!("keep  {text}") });
 }
 
 /// The state whose removal leaves the smallest gap for its age. The newest goes last.
@@ -120,12 +143,21 @@ fn most_dispensable(iterations: &[usize]) -> Option<usize> {
     Some(points.windows(3).min_by(|a, b| cost(a).total_cmp(&cost(b))).map_or(newest, |around| around[1]))
 }
 
-fn folder_bytes(folder: &Path) -> u64 {
-    let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(inner) if inner.is_dir() => folder_bytes(&entry.path()),
-        file => file.map_or(0, |file| file.len()),
+fn all_bytes(folder: &Path) -> u64 {
+    files(folder).iter().map(fs::Metadata::len).sum()
+}
+
+/// The bytes that removing a folder would free.
+fn unshared_bytes(folder: &Path) -> u64 {
+    files(folder).iter().filter(|file| file.nlink() == 1).map(fs::Metadata::len).sum()
+}
+
+fn files(folder: &Path) -> Vec<fs::Metadata> {
+    let within = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(inner) if inner.is_dir() => files(&entry.path()),
+        file => Vec::from_iter(file),
     };
-    fs::read_dir(folder).into_iter().flatten().flatten().map(bytes).sum()
+    fs::read_dir(folder).into_iter().flatten().flatten().flat_map(within).collect()
 }
 
 #[cfg(test)]
