@@ -216,6 +216,8 @@ pub enum Criterion {
 
 /// The folder in a run directory with the models that were evaluated best.
 pub const BEST: &str = "checkpoint-best";
+/// Name prefix of the folders that were [`BEST`] under an earlier measure.
+pub const EARLIER_BEST: &str = "checkpoint-best-earlier";
 /// The file in [`BEST`] with its metric value and iteration.
 pub const SCORE: &str = "score.json";
 /// The file in a saved model's folder with the iteration after which it was saved: `{"iteration": 30}`.

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rlhf_base::disk;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::graph::{Graph, NodeKind, RewardSource, Scope};
-use rlhf_plan::job::{BEST, Job};
+use rlhf_plan::job::{BEST, EARLIER_BEST, Job};
 use rlhf_reports::{Change, Input, InputKind};
 
 use super::reporter::Reporter;
@@ -54,7 +55,7 @@ impl LaunchInputs {
         let restarts_best = (has_new_measure || has_new_rows) && Path::new(&job.out).join(BEST).exists();
         if restarts_best {
             reporter.notice(format!(
-                "{BEST} was chosen before this change, so it starts again; that one becomes {BEST}-earlier-N"
+                "{BEST} was chosen before this change, so it starts again; that one becomes {EARLIER_BEST}-N"
             ));
         }
 
@@ -95,8 +96,10 @@ impl LaunchInputs {
                 let change = Change { after_iteration: iteration - 1, items: vec![edit_item(code)], measured_from };
                 manifest.change_history.push(change);
                 manifest.save(out)?;
-                "a command reads its files at every call, so scores may mean something else from here on, also for \
-                 `--keep-best`; `rlhf run --from` starts a branch with one measure"
+                if measured_from.is_some() && out.join(BEST).exists() {
+                    std::fs::rename(out.join(BEST), disk::unused_path(out, EARLIER_BEST))?;
+                }
+                "the edit may take effect at once, as it does in a command, so the gain and any checkpoint-best start again"
             };
             reporter.diagnostic(as_warning(
                 Diagnostic::bare(NO_CODE, format!("{code} was edited during the run")).help(help),

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, untrusted};
-use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, METRICS, Report, SCORE};
+use rlhf_plan::job::{BEST, Criterion, EARLIER_BEST, Job, KEPT, Keep, METRICS, Report, SCORE};
 use serde::{Deserialize, Serialize};
 
 use super::directory::write_whole;
@@ -66,18 +66,17 @@ impl Retention {
     }
 
     /// Renames the best checkpoint so far, if the job cannot compare it with later ones.
-    pub fn restart_best(&mut self) -> Result<()> {
+    pub fn restart_best(&self) -> Result<()> {
         let best = self.out.join(BEST);
         if self.keep.restarts_best && best.exists() {
-            let mut names = (1..).map(|number| self.out.join(format!("{BEST}-earlier-{number}")));
-            fs::rename(best, names.find(|name| name.symlink_metadata().is_err()).expect("numbers outlast folders"))?;
-            self.best = None;
+            fs::rename(best, disk::unused_path(&self.out, EARLIER_BEST))?;
         }
         Ok(())
     }
 
+    /// Whether a score beats that of [`BEST`], or that folder was set aside.
     pub fn is_best(&self, score: &Score) -> bool {
-        self.best.as_ref().is_none_or(|best| score.beats(best))
+        self.best.as_ref().is_none_or(|best| score.beats(best) || !self.out.join(BEST).exists())
     }
 
     /// Keeps the directories that were just saved, if they are to stay, and removes the expired ones.

@@ -127,7 +127,7 @@ impl Writers {
 
     /// [`Retention::restart_best`], on rank 0.
     pub fn restart_best(&self) -> Result<()> {
-        let mut retention = self.retention.lock().unwrap_or_else(PoisonError::into_inner);
+        let retention = self.retention.lock().unwrap_or_else(PoisonError::into_inner);
         if self.group.group_rank() == 0 { retention.restart_best() } else { Ok(()) }
     }
 
