@@ -98,7 +98,8 @@ impl SaveIndex {
 pub fn damaged(path: &Path, problem: impl Display) -> Box<Diagnostic> {
     let message = format!("the resume state is damaged: `{}` {problem}", path.display());
     Box::new(Diagnostic::bare(NO_CODE, message).help(
-        "restore the whole folder from a copy that was made between two saves; a new run can start from the saved model, as in \
+        "restore the whole folder from a copy that was made between two saves, or take a kept state with `--from`; \
+         a new run can start from the saved model, as in \
          `base=runs/grpo-1/policy`",
     ))
 }

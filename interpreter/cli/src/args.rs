@@ -509,7 +509,7 @@ impl From<DtypeArg> for Dtype {
 
 /// `rlhf run`. No flag can be set by a program, and no param by a flag.
 #[derive(Clone, Debug, Args)]
-#[command(disable_help_flag = true)]
+#[command(disable_help_flag = true, mut_arg("params", |params| params.requires(clap::builder::Resettable::Reset)))]
 pub struct Run {
     /// A program file or the name of a shipped algorithm, and `name=value` to set its params
     #[arg(value_name = "FILE|name=value")]

@@ -23,6 +23,9 @@ pub struct Parent {
     /// The run directory, as it was given.
     pub run: String,
     pub iteration: usize,
+    /// The names of the params that the branch was given.
+    #[serde(default)]
+    pub overridden: Vec<String>,
 }
 
 /// Settings or inputs that changed at one time.
@@ -61,7 +64,7 @@ pub fn section(history: &History) -> String {
         return String::new();
     }
 
-    let origin = history.parent.as_ref().map_or(String::new(), |Parent { run, iteration }| {
+    let origin = history.parent.as_ref().map_or(String::new(), |Parent { run, iteration, .. }| {
         format!("This is a branch of `{run}` after iteration {iteration}. Grey curves are the parent's. ")
     });
     let row = |change: &Change| {

@@ -23,7 +23,9 @@ class Objects:
     def __init__(self) -> None:
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
-    def command(self, verb: str, flags: Arguments, program: StrPath | None, params: Params, more: Arguments) -> list[str]:
+    def command(
+        self, verb: str, flags: Arguments, program: StrPath | None, params: Params, more: Arguments
+    ) -> list[str]:
         """Builds a command line, with files in place of objects."""
         if isinstance(params, Mapping):
             more = dict(**params, **more)

@@ -134,7 +134,11 @@ pub(super) fn run(
         request.options.device = Some(device);
         // Resuming reads the stored program, whose secrets are encrypted with a key that this machine may lack. A
         // program with secrets therefore restarts by `--continue`, which takes them from the command.
-        let has_secrets = matches!(&request.origin, Origin::New(program) if program.has_secrets());
+        let has_secrets = match &request.origin {
+            Origin::New(program) => program.has_secrets(),
+            Origin::Branch(branch) => branch.open_program().is_ok_and(|program| program.has_secrets()),
+            Origin::Resumed(..) => false,
+        };
         if resume::has_state(&summary.dir) && !has_secrets {
             request.origin = Origin::Resumed(summary.dir, vec![]);
         } else {

@@ -80,7 +80,7 @@ pub(super) fn refuse_part_of_run(path: &Path) -> Result<()> {
 
 fn advice(run: &Path) -> String {
     let branch =
-        command(run).map(|(command, iterations)| format!("`{command}` goes on from iteration N: {iterations}. "));
+        command(run).map(|(command, iterations)| format!("`{command}` continues from iteration N: {iterations}. "));
     branch.unwrap_or_default()
         + "A checkpoint has no optimizer state, but can be the `base=` of a new run. `--keep-every N` keeps more states"
 }

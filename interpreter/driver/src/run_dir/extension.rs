@@ -90,7 +90,7 @@ impl StoredRun {
                 Error::usage(
                     format!("`{name}={value}` does not set the length of `{}`", self.dir.display()),
                     format!(
-                        "a run keeps its other params; `rlhf run --from {} {}` goes on with that value in a branch. \
+                        "a run keeps its other params; `rlhf run --from {} {}` continues with that value in a branch. \
                          `steps=N` extends the run to N iterations, and `steps=0 epochs=N` to N epochs",
                         shell::quoted(&self.dir.display().to_string()),
                         shell::quoted(&format!("{name}={value}"))
@@ -162,7 +162,7 @@ impl StoredRun {
             if !model.is_dir() || saved_iteration(&self.dir, name) != Some(self.iteration) {
                 return Err(Error::usage(
                     format!("`{}` no longer holds the model of iteration {}", model.display(), self.iteration),
-                    "put it back to extend the run, or start a new run from it with `base=`",
+                    "put it back to extend or branch the run, or start a new run from it with `base=`",
                 ));
             }
         }

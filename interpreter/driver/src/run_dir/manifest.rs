@@ -233,7 +233,7 @@ impl Manifest {
             } else {
                 Err(Error::usage(
                     format!("`{}` has changed since the run began", path.display()),
-                    "a run only resumes unchanged; restore this copy, and `rlhf run FILE --from RUN` goes on with another program",
+                    "a run only resumes unchanged; restore this copy, and `rlhf run FILE --from RUN` continues with another program",
                 ))
             }
         };

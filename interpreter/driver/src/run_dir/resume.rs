@@ -37,6 +37,8 @@ pub struct StoredRun {
     pub is_complete: bool,
     /// Names of the models that the save has no optimizer state of.
     pub(crate) exported_models: Vec<String>,
+    /// The length at the time of the save.
+    pub(crate) saved_length: Schedule,
     /// The earlier length, if this launch extends the run.
     pub(crate) extended_from: Option<Schedule>,
     /// The iterations of its schedule, if the ranks have stored them.
@@ -99,6 +101,7 @@ impl StoredRun {
         }
 
         // The run may have been extended since this save.
+        let saved_length = job.graph.schedule;
         let scheduled =
             state.scheduled.filter(|_| manifest.extended_to.is_none_or(|schedule| schedule == job.graph.schedule));
         if let Some(schedule) = manifest.extended_to {
@@ -121,6 +124,7 @@ impl StoredRun {
             evaluated: state.evaluated,
             is_complete: folder == END_STATE,
             exported_models: state.exported_models,
+            saved_length,
             extended_from: None,
             scheduled,
         })

@@ -359,7 +359,7 @@ impl<'a> Schedule<'a> {
         let fault = Fault::code(Code::TooFewRows, message).at(graph.expr(filter).span);
         if taken.is_empty() {
             return Err(
-                fault.help("resuming would stop here too; `rlhf run --from RUN` goes on with a looser condition")
+                fault.help("resuming would stop here too; `rlhf run --from RUN` continues with a looser condition")
             );
         }
         // The check warns of a dataset that is too small whatever the condition.

@@ -72,7 +72,7 @@ impl Window {
         let param = limit_param(graph, limit);
         let setting = param.map_or(format!("..{larger}"), |param| format!("{}={larger}", param.name));
         let help = format!(
-            "raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some. `rlhf run --from RUN` goes on with such a change"
+            "raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some. `rlhf run --from RUN` continues with such a change"
         );
 
         let warning = Fault::code(Code::ResponsesTruncated, message).help(help);

@@ -97,7 +97,8 @@ impl WeightCopies<'_> {
             let part = self.part(id).cloned();
             let shape = self.setup.model_shape(copy.model);
             let donor = self.donor(id, &ids[..index]);
-            let is_exported = restore.is_some_and(|restore| restore.exported_models.contains(&declared.name));
+            let is_exported = self.is_restored(copy.model)
+                && restore.is_some_and(|restore| restore.exported_models.contains(&declared.name));
             let is_filled = self.is_restored(copy.model) && !is_exported;
 
             // Weights from a donor or from the resume state are written into a blank model.

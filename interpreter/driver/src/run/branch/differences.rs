@@ -1,12 +1,15 @@
 //! The differences between a branch and its parent: what has changed, what carries over by its name, and what the state cannot take.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::abridged;
 use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{
-    AxisSize, Data, DataId, ExprRef, Graph, Model, ModelId, ModelKind, NodeKind, Param, Scope, Selection, State,
+    AxisSize, Data, DataId, Expr, ExprRef, Graph, Model, ModelId, ModelKind, NO_DATA, NodeKind, Op, Param, Reward,
+    Scope, Selection, State,
 };
 use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::MANIFEST;
@@ -14,10 +17,11 @@ use rlhf_reports::{Input, InputKind};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::error::as_warning;
 use crate::run::changed_inputs::edit_item;
 use crate::run_dir::extension::length;
 use crate::run_dir::inputs;
-use crate::run_dir::manifest::{Manifest, param_text};
+use crate::run_dir::manifest::{Manifest, param_text, sha256};
 use crate::run_dir::resume::StoredRun;
 use crate::{Error, Program, Result, RunDir, RunOptions, paths};
 
@@ -31,6 +35,7 @@ pub struct Differences {
     pub changed: Vec<String>,
     pub inherited: Vec<String>,
     pub anew: Vec<String>,
+    pub warnings: Vec<Diagnostic>,
 }
 
 /// The two sides of a branch point.
@@ -52,26 +57,28 @@ impl Differences {
         options: &RunOptions,
     ) -> Result<Self> {
         let mut comparison = Comparison { parent, before, program, after, found: Differences::default() };
-        comparison.models()?;
-        comparison.texts();
-        comparison.params();
-        comparison.inputs(options)?;
-        comparison.datasets();
-        comparison.states_and_pools();
-        comparison.responses_in_flight();
+        comparison.compare_models()?;
+        comparison.compare_texts();
+        comparison.compare_params();
+        comparison.compare_inputs(options)?;
+        comparison.compare_datasets();
+        comparison.find_leaks();
+        comparison.compare_states_and_pools();
+        comparison.compare_responses_in_flight();
         Ok(comparison.found)
     }
 }
 
 impl Comparison<'_> {
-    fn models(&mut self) -> Result<()> {
+    fn compare_models(&mut self) -> Result<()> {
         let Comparison { before, after, .. } = *self;
         let mut has_trained_weights = false;
         for (id, model) in (0..).map(ModelId).zip(&after.models) {
             let name = &model.name;
             let former =
                 (0..).map(ModelId).zip(&before.models).find(|(_, other)| other.name == *name).map(|(id, _)| id);
-            if let Some(former) = former.filter(|former| before.changes(*former)) {
+            let is_reference = matches!(model.kind, ModelKind::Frozen(_)) && !after.changes(id);
+            if let Some(former) = former.filter(|former| before.changes(*former) && !is_reference) {
                 self.check_fit(former, id)?;
                 has_trained_weights = true;
                 self.note_trained(model);
@@ -82,7 +89,13 @@ impl Comparison<'_> {
             if is_replaced {
                 self.found.inheritance.replaced_models.insert(name.clone());
             }
-            self.note(name, format!("`{name}`"), is_replaced || after.changes(id));
+            if is_replaced || after.changes(id) || former.is_some_and(|former| before.changes(former)) {
+                let checkpoint = secrets::without_credentials(after.head(id).checkpoint().unwrap_or_default());
+                self.found.inheritance.anew.insert(name.clone());
+                self.found.anew.push(format!("`{name}` from {checkpoint}"));
+            } else {
+                self.found.inherited.push(format!("`{name}`"));
+            }
         }
 
         let is_dropped = |model: &Model| after.models.iter().all(|other| other.name != model.name);
@@ -141,20 +154,29 @@ impl Comparison<'_> {
             ModelKind::Scalar { per, .. } => json!([graph.model(id).init, per]),
             ModelKind::Frozen(origin) => json!({ "frozen": graph.model(*origin).name }),
         };
-        let directory = |name: &str, folder: &Path| {
-            rlhf_hub::adapter(name, folder).or_else(|| rlhf_hub::local_config(name, folder))?.canonicalize().ok()
-        };
-
-        let old = self.before.head(former).checkpoint().unwrap_or_default();
-        let new = self.after.head(id).checkpoint().unwrap_or_default();
-        let is_same_directory = || {
-            directory(old, &self.parent.program.folder)
-                .is_some_and(|old| Some(old) == directory(new, &self.program.folder))
-        };
-        form(self.before, former) == form(self.after, id) && (old == new || is_same_directory())
+        form(self.before, former) == form(self.after, id) && self.has_same_checkpoint(former, id)
     }
 
-    fn texts(&mut self) {
+    fn has_same_checkpoint(&self, mut former: ModelId, id: ModelId) -> bool {
+        while let ModelKind::Frozen(origin) = self.before.model(former).kind {
+            former = origin;
+        }
+        let Program { params, inherited, folder, .. } = self.program;
+        let name = self.after.head(id).checkpoint().unwrap_or_default();
+        let is_same_name = self.before.head(former).checkpoint() == Some(name);
+
+        // A name that is typed again may mean another directory here.
+        let is_typed = params.iter().any(|(param, value)| value == name && !inherited.contains_key(param));
+        let directory = rlhf_hub::adapter(name, folder).or_else(|| rlhf_hub::local_config(name, folder));
+        let Some(directory) = directory.filter(|_| is_typed || !is_same_name) else { return is_same_name };
+
+        let job = &self.parent.job;
+        let index = former.0 as usize;
+        let original = job.adapters.get(index).and_then(Option::as_ref).or(job.checkpoints.get(index));
+        original.is_some_and(|original| Path::new(original).canonicalize().ok() == directory.canonicalize().ok())
+    }
+
+    fn compare_texts(&mut self) {
         let stored = &self.parent.program;
         if stored.stem != self.program.stem {
             self.found.changed.push(format!("the program `{}` → `{}`", stored.stem, self.program.stem));
@@ -169,7 +191,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn params(&mut self) {
+    fn compare_params(&mut self) {
         let Comparison { before, after, .. } = *self;
         let shown = |param: &Param| match abridged(&secrets::mask(&param_text(&param.value)), MAX_VALUE_CHARS) {
             text if text.is_empty() => "\"\"".into(),
@@ -188,11 +210,12 @@ impl Comparison<'_> {
             self.found.changed.push(item);
         }
 
-        let dropped =
-            before.params.iter().filter(|old| old.overridden && after.params.iter().all(|new| new.name != old.name));
+        let dropped = before.params.iter().filter(|old| {
+            old.overridden && old.source() != Some(NO_DATA) && after.params.iter().all(|new| new.name != old.name)
+        });
         self.found.changed.extend(dropped.map(|old| format!("`{}={}` no longer applies", old.name, shown(old))));
 
-        let former_length = self.parent.job.graph.schedule;
+        let former_length = self.parent.saved_length;
         if after.schedule != former_length {
             self.found.changed.push(format!(
                 "schedules span {}, not {}",
@@ -202,7 +225,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn inputs(&mut self, options: &RunOptions) -> Result<()> {
+    fn compare_inputs(&mut self, options: &RunOptions) -> Result<()> {
         let parent = self.parent;
         let manifest: Manifest = RunDir::new(&parent.dir).json(MANIFEST)?;
         let checkpoints = Vec::from_iter(parent.job.checkpoints.iter().map(PathBuf::from));
@@ -224,9 +247,12 @@ impl Comparison<'_> {
                 && manifest.branched_from.as_ref().is_none_or(|from| change.after_iteration > from.iteration)
         });
         let later = Vec::from_iter(later.flat_map(|change| change.items.clone()));
-        self.found.inheritance.has_other_rewards = !is_same(&self.before.rewards, &self.after.rewards)
-            || !later.is_empty()
-            || edited.iter().any(|input| input.kind == InputKind::Code);
+        let since_state = manifest.replaced_inputs.iter().filter(|_| !later.is_empty());
+        let has_other_files = edited.iter().copied().chain(since_state).any(|input| input.kind != InputKind::Data);
+        let inheritance = &mut self.found.inheritance;
+        let has_other_models = self.before.models.iter().any(|model| inheritance.replaced_models.contains(&model.name));
+        inheritance.has_other_rewards =
+            has_other_files || has_other_models || !is_same(&rewards(self.before), &rewards(self.after));
 
         for item in edited.into_iter().map(edit_item).chain(later) {
             if !self.found.changed.contains(&item) {
@@ -236,7 +262,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn datasets(&mut self) {
+    fn compare_datasets(&mut self) {
         let Comparison { before, after, .. } = *self;
         let lacks_identities = self.parent.job.graph.data.iter().any(|data| data.options.predates_identities);
         for (id, _, filter) in after.loads(Scope::Step).filter(|(id, ..)| after.pool(*id).is_none()) {
@@ -256,12 +282,31 @@ impl Comparison<'_> {
 
         let share = |graph: &Graph| graph.data.iter().find_map(|data| Some(data.options.part?.share()));
         self.found.inheritance.splits_again = share(before) != share(after);
-        if share(after) > share(before) {
-            self.found.anew.push("the held-out share, with rows that the parent may have trained on".into());
+    }
+
+    /// Warns of each dataset that the branch evaluates on, and whose files the parent has trained on.
+    fn find_leaks(&mut self) {
+        let Comparison { before, after, .. } = *self;
+        let held_share = |data: &Data| data.options.part.map(|part| part.share());
+        let evaluated = (0..after.evals.len() as u32).flat_map(|eval| after.loads(Scope::Eval(eval)));
+        for held in BTreeSet::from_iter(evaluated.map(|(id, ..)| id)).into_iter().map(|id| &after.data[id.0 as usize]) {
+            let is_leaked = before.loads(Scope::Step).map(|(id, ..)| &before.data[id.0 as usize]).any(|trained| {
+                let is_same_path = trained.path == held.path
+                    || paths::name_same_files(&trained.path, &held.path, &self.program.folder);
+                is_same_path
+                    && trained.split == held.split
+                    && held_share(held).unwrap_or(1.0) > held_share(trained).unwrap_or(0.0)
+            });
+            if is_leaked && before.data.iter().all(|old| old.name != held.name || !is_same_rows(old, held)) {
+                let message = format!("the parent may have trained on rows that `{}` now holds out", held.name);
+                let warning = Diagnostic::bare(Code::TrainTestOverlap, message)
+                    .help("evaluate on a file that neither run trains on");
+                self.found.warnings.push(as_warning(warning));
+            }
         }
     }
 
-    fn states_and_pools(&mut self) {
+    fn compare_states_and_pools(&mut self) {
         let Comparison { before, after, .. } = *self;
         let owner = |graph: &Graph, per: Option<DataId>| per.map(|data| graph.data[data.0 as usize].name.clone());
         let new_items = self.found.inheritance.anew.clone();
@@ -280,8 +325,7 @@ impl Comparison<'_> {
                 old.name == data.name && has_same_owner && is_same(&old.columns, &data.columns)
             });
             // Its rows may hold scores, and tensors of the former sizes.
-            let is_outdated =
-                self.found.inheritance.has_other_rewards || appended_sizes(before) != appended_sizes(after);
+            let is_outdated = self.found.inheritance.has_other_rewards || pooled_values(before) != pooled_values(after);
             self.note(
                 &data.name,
                 format!("the pool `{}`", data.name),
@@ -290,7 +334,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn responses_in_flight(&mut self) {
+    fn compare_responses_in_flight(&mut self) {
         let Comparison { before, after, .. } = *self;
         let inheritance = &mut self.found.inheritance;
         let has_episodes = before.kinds().any(|kind| matches!(kind, NodeKind::Generate { with: Some(_), .. }));
@@ -333,24 +377,43 @@ fn without_spans(value: Value) -> Value {
     }
 }
 
+/// The step's rewards and environments, without the options that change no score.
+fn rewards(graph: &Graph) -> Vec<Reward> {
+    let called = graph.order(Scope::Step).into_iter().filter_map(|id| match &graph.dag.node(id).kind {
+        NodeKind::Reward { reward, .. } => Some(*reward),
+        NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
+        _ => None,
+    });
+    called.map(|id| Reward { timeout: None, workers: None, ..graph.rewards[id.0 as usize].clone() }).collect()
+}
+
 fn is_same_rows(a: &Data, b: &Data) -> bool {
     inputs::data_name(a) == inputs::data_name(b) && a.options.part == b.options.part
 }
 
-/// The operations of expressions in their order, each with the positions of its operands.
+/// A digest of each expression that does not depend on how the graph numbers its parts.
 fn formula(graph: &Graph, roots: impl IntoIterator<Item = ExprRef>) -> Value {
-    let parts = Vec::from_iter(roots.into_iter().flat_map(|root| graph.unfolded(root)));
-    let position = |arg: &ExprRef| parts.iter().position(|part| part == arg);
-    parts
-        .iter()
-        .map(|id| json!([graph.expr(*id).op, Vec::from_iter(graph.expr(*id).args.iter().map(position))]))
-        .collect()
+    let digest_of = |root: ExprRef| {
+        // Operands and definitions precede their users.
+        let mut digests = BTreeMap::<ExprRef, String>::new();
+        for id in graph.unfolded(root) {
+            let Expr { op, args, .. } = graph.expr(id);
+            let operation = if let Op::Value(value) = op { json!(graph.value(*value).name) } else { json!(op) };
+            let operands =
+                Vec::from_iter(args.iter().copied().chain(graph.definition(id)).map(|arg| digests.get(&arg)));
+            let digest = sha256(&json!([operation, operands]).to_string());
+            digests.insert(id, digest);
+        }
+        digests.remove(&root)
+    };
+    roots.into_iter().map(digest_of).collect()
 }
 
-/// The sizes of the axes within a row of any pool.
-fn appended_sizes(graph: &Graph) -> Vec<AxisSize> {
+/// The formulas of what the pools gain, and the sizes of the axes within a row.
+fn pooled_values(graph: &Graph) -> (Value, Vec<AxisSize>) {
     let appends = graph.kinds().filter(|kind| matches!(kind, NodeKind::Append(_)));
-    let of_values = appends.flat_map(NodeKind::exprs).flat_map(|id| graph.expr(id).ty.axes.iter().skip(1).copied());
+    let values = Vec::from_iter(appends.flat_map(NodeKind::exprs));
+    let of_values = values.iter().copied().flat_map(|id| graph.expr(id).ty.axes.iter().skip(1).copied());
     let of_rollouts = graph.kinds().filter_map(|kind| match kind {
         NodeKind::Select { by: Selection::Pooled(_) | Selection::Latest(_), rollout, .. } => {
             Some(graph.rollout(*rollout))
@@ -358,7 +421,8 @@ fn appended_sizes(graph: &Graph) -> Vec<AxisSize> {
         _ => None,
     });
     let of_rollouts = of_rollouts.flat_map(|rollout| rollout.axes().into_iter().skip(1).chain([rollout.tokens]));
-    of_values.chain(of_rollouts).map(|axis| graph.axis(axis).size).collect()
+    let sizes = of_values.chain(of_rollouts).map(|axis| graph.axis(axis).size).collect();
+    (formula(graph, values), sizes)
 }
 
 /// Everything that determines the responses of each call with `stale`.

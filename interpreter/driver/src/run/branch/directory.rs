@@ -41,6 +41,14 @@ impl NewBranch {
         let stamp = |dir: &Path| [STATE, INDEX].map(|name| untrusted::read(&dir.join(name)).ok());
         for _ in 0..ATTEMPTS {
             let parent = self.from.read()?;
+            if parent.is_complete && !self.is_from_end {
+                let message = format!("`{}` has completed meanwhile", parent.dir.display());
+                return Err(Error::failed(
+                    message,
+                    "branch from its end with a greater `steps=`, or from a kept state",
+                ));
+            }
+
             let before = stamp(&parent.state_dir);
             let source = parent.state_dir.canonicalize();
             let linked = source
@@ -96,7 +104,8 @@ impl NewBranch {
         let items = self.differences.changed.clone();
         change_history.push(Change { after_iteration: iteration, items, measured_from: Some(iteration) });
         manifest.change_history = change_history;
-        manifest.branched_from = Some(Parent { run: self.from.run.display().to_string(), iteration });
+        manifest.branched_from =
+            Some(Parent { run: self.from.run.display().to_string(), iteration, overridden: self.overridden.clone() });
         manifest.extended_to = self.extended_to;
         manifest.save(out)
     }

@@ -12,11 +12,11 @@ use rlhf_base::files;
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{Graph, Schedule};
-use rlhf_plan::job::{END_STATE, Job, PlanOrigin};
+use rlhf_plan::job::{END_STATE, Job, METRICS, PlanOrigin};
 use rlhf_plan::placement::Placement;
 
-use super::RunOptions;
 use super::upgrade::is_shipped_library;
+use super::{RunOptions, keep};
 use crate::params::Params;
 use crate::program::{self, Overrides};
 use crate::run_dir::branch_point::BranchPoint;
@@ -40,6 +40,10 @@ pub struct Branch {
 /// A branch that has passed its checks, and whose directory is yet to be written.
 pub struct NewBranch {
     from: BranchPoint,
+    /// The names of the params of the request.
+    overridden: Vec<String>,
+    /// Whether the state that was checked is the end of a complete run.
+    is_from_end: bool,
     differences: Differences,
     /// The length, if it is not that of the program.
     extended_to: Option<Schedule>,
@@ -57,17 +61,24 @@ impl Branch {
     /// parent is not read, since it may be gone.
     pub(super) fn continued_in(&self, out: &Path) -> Result<Option<(Program, u64)>> {
         let run = RunDir::new(out);
-        if !run.is_resumable() && !out.join(END_STATE).exists() {
+        // Under several processes, the first may create the state and then the metrics just now.
+        let has_begun = out.join(METRICS).exists();
+        if !has_begun && !run.is_resumable() && !out.join(END_STATE).exists() {
             return Ok(None);
         }
 
-        let is_this_branch = run.history().parent.is_some_and(|parent| {
-            let is_same_iteration = self.from.iteration.is_none_or(|iteration| iteration == parent.iteration);
-            Path::new(&parent.run).file_name() == self.from.run.file_name() && is_same_iteration
+        let parent = run.history().parent.filter(|parent| {
+            let [stored, given] =
+                [Path::new(&parent.run), &self.from.run].map(|path| path.canonicalize().unwrap_or(path.into()));
+            stored == given && self.from.iteration.is_none_or(|iteration| iteration == parent.iteration)
         });
-        if !is_this_branch {
-            let message = format!("`{}` holds a run that did not begin from this state", out.display());
-            return Err(Error::usage(message, "a branch needs a directory of its own; choose another `--out`"));
+        let refusal = |problem: &str| {
+            let help = "repeat that run's command, or choose another `--out` for a new branch";
+            Err(Error::usage(format!("`{}` holds a run that {problem}", out.display()), help))
+        };
+        let Some(parent) = parent else { return refusal("did not begin from this state") };
+        if let Some(name) = parent.overridden.iter().find(|name| !self.params.values.contains_key(*name)) {
+            return refusal(&format!("was given `{name}=`"));
         }
 
         let stored = StoredRun::read(&run)?;
@@ -85,7 +96,7 @@ impl Branch {
 
         // The program gets the form of a stored one, so that it equals that of a process which finds the branch on disk.
         let (given, length) = self.applied_to(&state.program)?;
-        let warnings = warnings_about_arguments(&given);
+        let mut warnings = warnings_about_arguments(&given);
         let params = program::overrides_of(&given.compile_graph(NO_STEP)?.0);
         let program = Program { params, origins: vec![], is_stored: true, ..given };
         let (mut after, _) = program.compile_graph(NO_STEP)?;
@@ -98,29 +109,42 @@ impl Branch {
         let extended_to = Some(after.schedule).filter(|schedule| *schedule != written_length);
 
         let differences = Differences::between(&state, &before, &program, &after, options)?;
+        warnings.extend_from_slice(&differences.warnings);
         let mut notices = if self.program.is_none() { ignored_edits(&program) } else { vec![] };
         notices.extend(
             carry_plan(&mut state.job, &before, &after).filter(|_| options.placement == PlacementOptions::default()),
         );
+        if options.keep_best.is_none() && keep::requested(options, &after, Some(&state.job)).is_err() {
+            state.job.keep.best = None;
+            notices.push(
+                "the branch keeps no best checkpoint, since it lacks the metric of its parent's `--keep-best`".into(),
+            );
+        }
         adapt_job(&mut state.job, &before, after, &differences);
         state.job.templates.retain(|path, _| files::find(&program.folder, path).is_none());
 
         state.program = program;
         state.evaluated = false;
-        Ok((state, NewBranch { from: self.from.clone(), differences, extended_to, warnings, notices }))
+        let overridden = self.params.values.keys().cloned().collect();
+        let is_from_end = state.is_complete;
+        Ok((
+            state,
+            NewBranch { from: self.from.clone(), overridden, is_from_end, differences, extended_to, warnings, notices },
+        ))
     }
 
     /// Applies the request to a `stored` program. Also returns `steps=` or `epochs=`, if that is no param of the result.
     fn applied_to(&self, stored: &Program) -> Result<(Program, Overrides)> {
+        let inherited = stored.params.iter().map(|(name, _)| (name.clone(), stored.folder.clone())).collect();
         if self.program.is_none() && self.params.values.is_empty() {
-            return Ok((stored.clone(), vec![]));
+            return Ok((Program { inherited, ..stored.clone() }, vec![]));
         }
 
         let mut program = self.program.clone().unwrap_or_else(|| Program { params: vec![], ..stored.clone() });
         let own_params = std::mem::replace(&mut program.params, stored.params.clone());
         program.is_stored = false;
         program.objects.clone_from(&stored.objects);
-        program.inherited = stored.params.iter().map(|(name, _)| (name.clone(), stored.folder.clone())).collect();
+        program.inherited = inherited;
         own_params.into_iter().for_each(|(name, value)| program.set_param(&name, value));
 
         if self.params.values.contains_key("task") {

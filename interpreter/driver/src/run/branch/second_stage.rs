@@ -33,7 +33,7 @@ pub fn notice(run: &Validated, job: &Job, current: &BTreeSet<Input>) -> Option<S
     }
 
     let advice = branch_point::command(dir)
-        .map(|(command, iterations)| format!("; `{command}` goes on instead (N: {iterations})"));
+        .map(|(command, iterations)| format!("; `{command}` continues instead (N: {iterations})"));
     Some(format!(
         "this run starts over on the same rows as `{}`, with a new optimizer, and any reference is the trained model{}",
         dir.display(),
