@@ -45,6 +45,16 @@ def assert_identical(uninterrupted: Path, resumed: Path) -> None:
             raise Failure(Property.RESUMES, f"{name} differs after resuming")
 
 
+def assert_same_end(parent: Path, branch: Path) -> None:
+    expected = read_metrics(parent)
+    for key, value in read_metrics(branch).items():
+        if value != expected.get(key, value):
+            raise Failure(Property.RESUMES, f"{describe(key)} is {value} in a branch, {expected[key]} in its parent")
+    for name in weight_files(parent):
+        if (parent / name).read_bytes() != (branch / name).read_bytes():
+            raise Failure(Property.RESUMES, f"{name} differs in a branch")
+
+
 def assert_identity(run: Path) -> None:
     for key, gap in read_metrics(run).items():
         if key[2] == IDENTITY_GAP and gap != 0:

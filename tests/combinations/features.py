@@ -174,6 +174,8 @@ FEATURES = {
     "inspect": Feature(0.6),
     "assertions": Feature(0.4),
     "keep": Feature(0.2, ["last", "best"]),
+    # A further run branches from the state of this iteration.
+    "branch": Feature(0.3, [1, 2]),
     "interruption": Feature(0.4, ["iterations", "SIGINT", "SIGTERM", "SIGKILL", "preemption", "lost-rank", "failure"]),
     "interrupt_late": Feature(0.3),
     "continue_flag": Feature(0.4),

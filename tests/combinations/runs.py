@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 from cases import Case
-from compare import assert_close, assert_identical, assert_identity
+from compare import assert_close, assert_identical, assert_identity, assert_same_end
 from failure import Failure, Property, Refused
 from files import HERE, PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
@@ -78,6 +78,8 @@ class CaseRuns:
             self.notes += assert_close(self.case.features, self.folder, "planned")
             if self.get("searched"):
                 self.run_searched()
+            if self.get("branch"):
+                self.run_branch()
             if self.inspect:
                 self.check_records()
             if self.get("interruption"):
@@ -96,6 +98,7 @@ class CaseRuns:
 
     def run_planned(self) -> None:
         flags = [*self.program, *self.device, *self.plan, *self.inspect, "--out", "planned"]
+        flags += ["--keep-every", str(self.get("branch"))] if self.get("branch") else []
         try:
             self.run_to_end("planned", flags, self.variables, Property.RUNS)
         except Failure as failure:
@@ -117,6 +120,12 @@ class CaseRuns:
         flags = [*self.program, *self.device, *search, "--out", "searched"]
         self.run_to_end("searched", flags, self.variables, Property.RUNS)
         self.notes += assert_close(self.case.features, self.folder, "searched")
+
+    def run_branch(self) -> None:
+        flags = ["--from", f"planned@{self.get('branch')}", "--out", "branch"]
+        self.run_to_end("branch", flags, self.variables, Property.RESUMES)
+        if not self.on_gpu:
+            assert_same_end(self.folder / "planned", self.folder / "branch")
 
     def run_interrupted(self) -> None:
         iterations = 2 if self.get("interrupt_late") else 1

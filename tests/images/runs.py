@@ -209,8 +209,10 @@ class Runs(Scene):
         shutil.copytree(STORED, "stored")
         shutil.copy(STORED / "program.rlhf", "p.rlhf")
         shutil.copy(STORED / "rows.jsonl", ".")
-        done = command("run", "--resume", "stored")
-        self.assertEqual(done.returncode, 0, done.stderr)
+        for flags in ["--from=stored", "--out=branch"], ["--resume=stored"]:
+            done = command("run", *flags)
+            self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(steps("branch")[-1]["sure"], steps("stored")[-1]["sure"])
         for resumed, unbroken in zip(steps("stored"), train(), strict=True):
             self.assertAlmostEqual(resumed["sure"], unbroken["sure"], places=3)
 

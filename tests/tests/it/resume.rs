@@ -419,7 +419,7 @@ fn resume_restores_the_data_position_of_format_2() {
     assert_eq!(sums, [[15.0, 0.0], [28.0, 2.0], [27.0, 4.0]]);
 }
 
-/// Resumes a run of `tests/stored` to its end, and returns its steps.
+/// Resumes a run of `tests/stored` to its end, and returns its steps. A branch from it must have the same.
 fn resume_stored(name: &str, words: &[&str]) -> Vec<Value> {
     let scene = Scene::new();
     let stored = &format!("{}/stored/{name}", env!("CARGO_MANIFEST_DIR"));
@@ -430,7 +430,11 @@ fn resume_stored(name: &str, words: &[&str]) -> Vec<Value> {
     let job = "run/resume-state/job.json";
     let folder = scene.path(".").display().to_string();
     scene.write(job, &scene.read(job).replace("FOLDER", &folder));
+    scene.train(&[&["--from", "run", "--out", "branch"], words].concat());
     scene.train(&[&["--resume", "run"], words].concat());
+
+    let last_metrics = |run| scene.metrics(run, "step").pop().expect("an iteration")["metrics"].take();
+    assert_eq!(last_metrics("branch"), last_metrics("run"));
     scene.metrics("run", "step")
 }
 

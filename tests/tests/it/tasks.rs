@@ -11,10 +11,15 @@ fn assert_passes(test: &str) {
 }
 
 fn assert_script_passes(script: &str, test: &str) {
+    assert_passes_in("RLHF_TOOLS_PYTHON", script, test);
+}
+
+/// Runs a test in the Python that a variable names.
+fn assert_passes_in(python: &str, script: &str, test: &str) {
     let scene = Scene::new();
     let path = std::env::join_paths(["tests/combinations", "setup/python"].map(|folder| root().join(folder)));
     assert_succeeds(
-        Command::new(variable("RLHF_TOOLS_PYTHON"))
+        Command::new(variable(python))
             .args([script, test])
             .env("PYTHONPATH", path.expect("paths"))
             .env("RLHF_PYTHON", variable("RLHF_TOOLS_PYTHON"))
@@ -182,4 +187,46 @@ fn sources_are_reported_apart() {
 #[test]
 fn evaluations_follow_the_run() {
     assert_script_passes("tests/tasks/published_figures.py", "Output");
+}
+
+#[test]
+fn branches_keep_the_numbers_of_their_parents() {
+    assert_script_passes("tests/tasks/branches.py", "Numbers");
+}
+
+#[test]
+fn branches_take_changes_or_refuse_them() {
+    assert_script_passes("tests/tasks/branches.py", "Changes");
+}
+
+#[test]
+fn branches_begin_from_stored_formats() {
+    assert_script_passes("tests/tasks/branches.py", "Stored");
+}
+
+#[test]
+fn history_keeps_measures_apart() {
+    assert_script_passes("tests/tasks/branches.py", "History");
+}
+
+#[test]
+fn kept_states_follow_age_and_disk() {
+    assert_script_passes("tests/tasks/kept_states.py", "Keeping");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn kept_states_and_parents_survive_faults() {
+    assert_script_passes("tests/tasks/kept_states.py", "Faults");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn slow_kept_states_and_parents_survive_many_faults() {
+    assert_script_passes("tests/tasks/kept_states.py", "ManyFaults");
+}
+
+#[test]
+fn health_signs_match_pytorch() {
+    assert_passes_in("RLHF_PYTHON", "tests/reference/health_signs.py", "Signs");
 }

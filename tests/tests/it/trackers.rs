@@ -101,3 +101,28 @@ fn trackers_that_are_killed_missing_or_failing_change_no_number() {
         assert!(scene.bytes(&format!("run/{file}")) == scene.bytes(&format!("plain/{file}")), "{file}");
     }
 }
+
+#[test]
+fn trackers_get_repeated_iterations_only_if_they_differ() {
+    let scene = Scene::new();
+    scene.write("p.rlhf", PROGRAM);
+    let mock = "from unittest.mock import Mock as Table
+init = finish = Table()
+def log(values, step):
+    if 'roll.entropy' in values: print(step, end=' ', file=open('sent', 'a'), flush=True)
+";
+    scene.write("packages/trackio.py", mock);
+    train(&scene, "p.rlhf --out run --iterations 3 --keep-every 1 --track trackio");
+
+    let rewind_to = |iteration| {
+        std::fs::remove_dir_all(scene.path("run/resume-state")).unwrap();
+        std::fs::rename(scene.path(&format!("run/kept-states/{iteration}")), scene.path("run/resume-state")).unwrap();
+        train(&scene, "--resume run --iterations 3")
+    };
+    rewind_to(2);
+    assert_eq!(scene.read("sent"), "1 2 3 ");
+
+    scene.write("sums.jsonl", &"{\"question\": \"other\", \"answer\": \"1\"}\n".repeat(4));
+    assert!(rewind_to(1).contains("from 2 on are sent again"));
+    assert_eq!(scene.read("sent"), "1 2 3 2 3 ");
+}
