@@ -52,6 +52,7 @@ def main() -> int:
                 folder.mkdir(parents=True, exist_ok=not options.keep)
                 for label, outcome in labelled_runs(name, job, folder):
                     failures = checks.illegal(outcome) + (checks.unmet(job, outcome) if options.check else [])
+                    failures += checks.too_slow(outcome) if options.timed else []
                     print(report.text(outcome, failures), flush=True)
                     results[label], outcomes[label] = {**asdict(outcome), "failures": failures}, outcome
             except (OSError, ValueError) as error:
@@ -95,7 +96,12 @@ def make_parser() -> argparse.ArgumentParser:
         action="store_true",
         help="also fail unless all iterations finish, a job's backward passes run, and the "
         f"memory forecast is within {checks.TOLERANCE:.0%}% of the allocator's peak; for a rank alone, unless it saves, "
-        f"within {checks.HOST_MEMORY / 1e9:.0f} GB on the host, whose exposed time is under {checks.HOST_SHARE:.0%}% of the forecast",
+        f"within {checks.HOST_MEMORY / 1e9:.0f} GB on the host and its job's limits on launches, syncs, values sent and tokens to text",
+    )
+    add(
+        "--timed",
+        action="store_true",
+        help=f"also fail unless a lone rank's exposed time is under {checks.HOST_SHARE:.0%}% of the forecast; needs an idle machine",
     )
     add(
         "--model",

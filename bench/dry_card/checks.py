@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import asdict
 from itertools import zip_longest
 
 from .jobs import Job
@@ -37,7 +38,7 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
 
     failures = unmet_resharding(job, outcome)
     if outcome.only_rank:
-        return failures + unmet_alone(outcome)
+        return failures + unmet_alone(job, outcome)
     if job.trains and not any(has_backward_pass(rank) for rank in outcome.ranks):
         failures.append("no backward pass computed a gradient")
     if job.all_reduce == "symmetric" and "all-reduce in symmetric memory" not in outcome.output:
@@ -52,6 +53,12 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         elif not is_forecast_close(job, error):
             failures.append(f"rank {rank.gpu}: the forecast is {error:+.1%} off the allocator's peak")
     return failures
+
+
+def too_slow(outcome: Outcome) -> list[str]:
+    """The check of `--timed`, which alone depends on this machine's speed."""
+    usage = outcome.host_usage()
+    return [f"the host's work is {usage.share:.1%} of the forecast"] if usage and usage.share >= HOST_SHARE else []
 
 
 def is_forecast_close(job: Job, error: float) -> bool:
@@ -70,7 +77,7 @@ def unmet_resharding(job: Job, outcome: Outcome) -> list[str]:
     return [failure for failure, holds in conditions.items() if not holds]
 
 
-def unmet_alone(outcome: Outcome) -> list[str]:
+def unmet_alone(job: Job, outcome: Outcome) -> list[str]:
     usage = outcome.host_usage()
     if usage is None:
         return ["the rank has reported no counts"]
@@ -83,8 +90,10 @@ def unmet_alone(outcome: Outcome) -> list[str]:
         # Sizes are forecast at the limit of lengths, and every stage like the fullest.
         f"the forecast is {error:+.1%} off the allocator's peak": error >= -TOLERANCE,
         f"the host needs {usage.memory / 1e9:.0f} GB": usage.memory <= HOST_MEMORY,
-        f"the host's work is {usage.share:.1%} of the forecast": usage.share < HOST_SHARE,
     }
+    for name, limit in asdict(job.most_host_work).items() if job.most_host_work else []:
+        count = getattr(usage.work, name)
+        conditions[f"{name}: {count:,.0f} an iteration, over the limit of {limit:,.0f}"] = count <= limit
     return [f"rank {rank.gpu}: {failure}" for failure, holds in conditions.items() if not holds]
 
 

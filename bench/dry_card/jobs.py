@@ -13,6 +13,16 @@ ALGORITHMS = Path(__file__).parents[2] / "algorithms"
 
 
 @dataclass(frozen=True)
+class HostWork:
+    """The counts that the host's time in an iteration follows."""
+
+    launches: float
+    syncs: float
+    value_bytes: float
+    text_tokens: float
+
+
+@dataclass(frozen=True)
 class Job:
     """One `rlhf run` on the dry card."""
 
@@ -56,6 +66,8 @@ class Job:
     """The memory of a host that `--on` describes in the place of this machine's."""
     known_overestimate: float | None = None
     """The most by which the forecast may exceed the peak, for a job on which it misses the tolerance."""
+    most_host_work: HostWork | None = None
+    """The limits of a rank that runs alone: about a fifth above its counts."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
@@ -354,6 +366,7 @@ JOBS = {
         card="a100",
         nodes=16,
         mean_length=176,
+        most_host_work=HostWork(launches=90_000, syncs=1_800, value_bytes=52e6, text_tokens=1_500),
     ),
     "dapo-32b": large(
         PROGRAMS / "dapo.rlhf",
@@ -362,6 +375,7 @@ JOBS = {
         params={"limit": "20480"},
         nodes=16,
         mean_length=9750,
+        most_host_work=HostWork(launches=4_100_000, syncs=81_000, value_bytes=180e6, text_tokens=1_230_000),
     ),
     "grpo-30b-a3b": large(
         PROGRAMS / "grpo.rlhf",
@@ -370,6 +384,7 @@ JOBS = {
         params={"batch": "512", "group": "16", "limit": "8192", "updates": "16"},
         nodes=4,
         mean_length=8000,
+        most_host_work=HostWork(launches=2_650_000, syncs=36_000, value_bytes=240e6, text_tokens=46_000),
     ),
     "lora-397b": large(
         PROGRAMS / "lora.rlhf",
@@ -378,5 +393,6 @@ JOBS = {
         params={"rank": "32", "batch": "512", "group": "8", "limit": "768"},
         nodes=32,
         mean_length=600,
+        most_host_work=HostWork(launches=410_000, syncs=56_000, value_bytes=14.3e6, text_tokens=8_500),
     ),
 }

@@ -135,11 +135,6 @@ def alone_table(outcomes: dict[str, Outcome]) -> str:
         usage, only = outcome.host_usage(), outcome.only_rank
         if not (usage and only and (iteration := outcome.ranks[0].root.child("iteration"))):
             continue
-        calls = [counts for call, counts in only.counts["calls"].items() if call != "start"]
-        passes, sent, decoded = (
-            sum(counts[field] for counts in calls) / iteration.occurrences
-            for field in ("micro_batches", "value_bytes", "text_tokens")
-        )
         rows.append(
             [
                 name,
@@ -147,9 +142,9 @@ def alone_table(outcomes: dict[str, Outcome]) -> str:
                 size(outcome.ranks[0].peak_reserved),
                 size(usage.memory),
                 size(only.counts["saved_bytes"] / iteration.occurrences),
-                number(passes),
-                size(sent),
-                number(decoded),
+                number(usage.micro_batches),
+                size(usage.work.value_bytes),
+                number(usage.work.text_tokens),
                 duration(iteration.host_seconds / iteration.occurrences),
                 duration(usage.exposed_seconds),
                 duration(only.forecast_seconds),

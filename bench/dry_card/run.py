@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import NormalDist
 
 from .cards import CARDS
-from .jobs import Job
+from .jobs import HostWork, Job
 from .log import RankLog, read_logs
 from .models import Json, read_json, response_tokens, write_model
 
@@ -48,6 +48,8 @@ class HostUsage:
     """Those seconds as a fraction of the forecast."""
     memory: int
     """An upper bound: the peak of the resident bytes plus that of the untouched ones."""
+    micro_batches: float
+    work: HostWork
 
 
 @dataclass(frozen=True)
@@ -76,7 +78,15 @@ class Outcome:
             return None
         seconds = iteration.exposed_seconds / iteration.occurrences
         memory = self.only_rank.counts["peak_memory"] + self.ranks[0].untouched_host_bytes
-        return HostUsage(seconds, seconds / self.only_rank.forecast_seconds, memory)
+
+        calls = [counts for call, counts in self.only_rank.counts["calls"].items() if call != "start"]
+        passes, sent, decoded = (
+            sum(counts[field] for counts in calls) for field in ("micro_batches", "value_bytes", "text_tokens")
+        )
+        work = HostWork(*(n / iteration.occurrences for n in (iteration.launches, iteration.syncs, sent, decoded)))
+        return HostUsage(
+            seconds, seconds / self.only_rank.forecast_seconds, memory, passes / iteration.occurrences, work
+        )
 
 
 def run(job: Job, folder: Path) -> Outcome:
