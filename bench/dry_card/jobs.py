@@ -68,6 +68,8 @@ class Job:
     """The most by which the forecast may exceed the peak, for a job on which it misses the tolerance."""
     most_host_work: HostWork | None = None
     """The limits of a rank that runs alone: about a fifth above its counts."""
+    branch_params: dict[str, str] = field(default_factory=dict)
+    """If there are any, the job saves after one iteration, and what is measured is a branch with them."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
@@ -104,6 +106,13 @@ JOBS = {
         {"base": "Qwen3-8B"},
         "Qwen3-8B with LoRA, GRPO, 32 × 8 responses of up to 8,192 tokens",
         mean_length=3000,
+    ),
+    "branch": made_up(
+        PROGRAMS / "lora.rlhf",
+        {"base": "Qwen3-1.7B"},
+        "Qwen3-1.7B with LoRA, a branch that halves the batch to 32 × 8 responses of up to 512 tokens",
+        params={"batch": "64", "limit": "512"},
+        branch_params={"batch": "32"},
     ),
     "images": made_up(
         PROGRAMS / "images.rlhf",

@@ -91,7 +91,7 @@ class Outcome:
 
 def run(job: Job, folder: Path) -> Outcome:
     """Runs all ranks of a job on one machine, with its models, data, logs and run directory in the empty `folder`."""
-    flags = ["--no-save", *job.flags]
+    flags = list(job.flags)
     if job.gpus > 1 and not job.is_plain and not any(flag.startswith(("--layout", "--ranks")) for flag in job.flags):
         flags += ["--ranks", str(job.gpus)]
     if job.host_memory_gb:
@@ -99,7 +99,15 @@ def run(job: Job, folder: Path) -> Outcome:
         kind = CARDS[job.card].kind
         host.write_text(f'kind = "{kind}"\ndevices = {job.gpus}\nhost_memory_gb = {job.host_memory_gb}\n')
         flags += ["--on", str(host)]
-    return launch(job, folder, write_inputs(job, folder) + flags, folder)
+
+    words = write_inputs(job, folder) + flags
+    if job.branch_params:
+        parent = launch(replace(job, iterations=1), folder, words, folder / "parent")
+        if parent.exit_code != 0:
+            return parent
+        words = [f"--from={folder}/parent/run", *(f"{name}={value}" for name, value in job.branch_params.items())]
+        job = replace(job, iterations=1 + job.iterations)
+    return launch(job, folder, [*words, "--no-save"], folder)
 
 
 def run_alone(job: Job, folder: Path) -> Iterator[Outcome]:
