@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from failure import Cancelled, Failure, Property
 
-HANG_LIMIT_SECONDS = 600
+# A sound run on the emulated GPU takes over ten minutes on a busy machine.
+HANG_LIMIT_SECONDS = 1800
 
 # Set to end all commands, in every thread.
 cancelled = threading.Event()
