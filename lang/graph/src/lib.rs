@@ -624,6 +624,14 @@ impl Graph {
         parts
     }
 
+    /// The values that an expression reads, also through bound names, each with its node.
+    pub fn unfolded_values(&self, root: ExprRef) -> impl Iterator<Item = (ValueId, NodeId)> {
+        self.unfolded(root).into_iter().filter_map(|part| match self.expr(part).op {
+            Op::Value(value) => Some((value, self.node_of(value)?)),
+            _ => None,
+        })
+    }
+
     /// For every expression, whether it reaches one of `values` through the operands that `operands` selects.
     pub fn depends_on(&self, values: &BTreeSet<ValueId>, operands: impl Fn(&Expr) -> &[ExprRef]) -> Vec<bool> {
         let mut depends: Vec<bool> = Vec::with_capacity(self.exprs.len());

@@ -341,6 +341,9 @@ pub struct PythonOptions {
     /// Whether `completions` and `prompts` are lists of messages even where the row's prompt is text.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub messages: bool,
+    /// Whether the reward is one of several in `score=`. A response that it leaves unscored then gets 0 from it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_summand: bool,
 }
 
 /// The place of a thought in the turns that an environment or a reward gets.

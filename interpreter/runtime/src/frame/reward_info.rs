@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use rlhf_graph::{Graph, Node, NodeId, Reward, RolloutId, Scope};
+use rlhf_graph::{Graph, Node, NodeId, NodeKind, Reward, RolloutId, Scope};
 use rlhf_workers::reward::{Answers, RewardLogs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -27,6 +27,9 @@ pub struct RewardInfo {
     failed_rows: BTreeSet<usize>,
     /// The value of `otherwise: worst`; `None` if it is needed, and no call succeeded.
     worst: Option<f64>,
+    /// Whether failed calls count as 0 although that may be the best score.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unranked_failures: bool,
 }
 
 /// The worst score so far of each reward node, or 0 if none was worse. A batch in which every call fails gets it.
@@ -42,6 +45,13 @@ impl WorstScores {
             None if reward.may_leave_unscored() => f64::NAN,
             worst => worst.copied().unwrap_or(0.0),
         }
+    }
+
+    /// Whether a batch of failures in the step would count as 0, before any score shows where that ranks.
+    pub fn leaves_unranked(&self, node: &Node, reward: &Reward) -> bool {
+        let counts_as_zero = reward.options.is_summand || !reward.may_leave_unscored();
+        let is_trained_on = node.scope == Scope::Step && reward.options.weight != Some(0.0);
+        counts_as_zero && is_trained_on && !self.0.contains_key(&node.name)
     }
 
     /// Adds the scores of an iteration.
@@ -91,6 +101,7 @@ impl RewardInfo {
             metrics: logged.metrics,
             failed_rows: BTreeSet::new(),
             worst,
+            has_unranked_failures: false,
         }
     }
 
@@ -115,6 +126,8 @@ impl Frame {
         for (id, mut info) in std::mem::take(&mut rounds[0].reward_info).into_iter().collect::<BTreeMap<_, _>>() {
             let later = rounds.iter().filter_map(|round| round.reward_info.get(&id));
             info.worst = later.clone().filter_map(|round| round.worst).chain(info.worst).reduce(worse);
+            info.has_unranked_failures |= later.clone().any(|round| round.has_unranked_failures);
+
             let mut by_metric = BTreeMap::<String, Vec<f64>>::new();
             for (name, value) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
                 by_metric.entry(name.clone()).or_default().push(*value);
@@ -133,6 +146,13 @@ impl Frame {
     /// Whether a node is a reward with `otherwise: worst` that has scored nothing.
     pub fn lacks_worst_score(&self, id: NodeId) -> bool {
         self.reward_info.get(&id).is_some_and(|info| info.worst.is_none())
+    }
+
+    /// Whether a node reads failures that may pay. It must then change no model, pool or state.
+    pub fn reads_unranked_failures(&self, graph: &Graph, node: &Node) -> bool {
+        let roots = if let NodeKind::Train(train) = &node.kind { vec![train.loss] } else { node.kind.exprs() };
+        let mut read = roots.into_iter().flat_map(|expr| graph.unfolded_values(expr));
+        read.any(|(_, id)| self.reward_info.get(&id).is_some_and(|info| info.has_unranked_failures))
     }
 
     /// The extra data of a response, by the name of the reward.

@@ -107,6 +107,7 @@ impl Rank<'_> {
             NodeKind::EmaUpdate { model, toward, rate, .. } => {
                 self.trainer.update_ema((id, *model), *toward, *rate, copies, frame)
             }
+            NodeKind::Append(_) | NodeKind::Next { .. } if frame.reads_unranked_failures(setup.graph, node) => Ok(()),
             NodeKind::Append(append) => frame.append(setup.graph, append),
             NodeKind::Next { state, expr } => self
                 .schedule

@@ -84,6 +84,7 @@ impl Rank<'_> {
                 },
                 before => self.schedule.step_frame(first.iteration, position, before)?,
             };
+            rounds.iter().for_each(|round| frame.earlier_worst.record(self.setup.graph, round));
             self.run_list(list, Scope::Step, &mut frame)?;
 
             let holds = frame.env.values[&refill.condition].numbers()?;

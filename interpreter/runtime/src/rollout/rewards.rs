@@ -171,6 +171,18 @@ impl<'a> Rewards<'a> {
         }
         let target = scored_responses(graph, args, axes, shapes);
         let mut info = RewardInfo::of(name(graph, id), logs, target, scored.worst);
+        let has_only_failures = scored.worst.is_none() && !scored.failed_calls.is_empty();
+        if has_only_failures && frame.earlier_worst.leaves_unranked(node, workers.reward()) {
+            info.has_unranked_failures = true;
+            let message = format!(
+                "iteration {} skips the updates whose loss reads `{}`, which failed before giving any score",
+                frame.iteration,
+                workers.reward().name
+            );
+            let help = "0 could be its best score; a number as its `otherwise` trains on such a batch";
+            events::emit(Fault::new(message).help(help).at(node.span).warning());
+        }
+
         if node.scope != Scope::Step {
             let positions =
                 axes.first().filter(|_| !rows.is_empty()).map(|axis| shapes.positions(*axis, graph.origin(*axis)));

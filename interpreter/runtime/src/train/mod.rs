@@ -106,7 +106,9 @@ impl<'a> Trainer<'a> {
         let mut attempts = 0;
         let mut has_empty_minibatch = false;
 
-        for epoch in 0..train.epochs {
+        // Even without an update, other sections wait for the metrics below.
+        let epochs = if frame.reads_unranked_failures(graph, node) { 0 } else { train.epochs };
+        for epoch in 0..epochs {
             let key = [self.setup.job.seed, philox::hash(&node.name), frame.iteration as u64, epoch as u64];
             let minibatches = minibatches::of_epoch(graph, train, frame, key)?;
             let total = train.epochs * minibatches.len();

@@ -320,7 +320,7 @@ impl RewardWorkers {
                 CallResult::None if otherwise.is_some() => none_count += 1,
                 CallResult::None => failures.push((place(i), wrong_type(&self.reward, &Json::Null))),
                 CallResult::Error(failure) => {
-                    if self.leaves_unscored(failure) {
+                    if self.leaves_unscored(failure, &substitute) {
                         values[i] = f64::NAN;
                     }
                     failed_calls.push(i);
@@ -372,8 +372,10 @@ impl RewardWorkers {
     }
 
     /// Whether a failed call gets no score. `otherwise` would blame a whole group for one of its responses.
-    fn leaves_unscored(&self, failure: &Failure) -> bool {
-        failure.is_shared && self.reward.may_leave_unscored()
+    fn leaves_unscored(&self, failure: &Failure, substitute: &Substitute) -> bool {
+        let options = &self.reward.options;
+        let none_would_pay = options.is_summand && options.fails_as_worst && substitute.value != 0.0;
+        failure.is_shared && self.reward.may_leave_unscored() && !none_would_pay
     }
 
     /// The error or warning for the calls that failed or were left to other rewards.
@@ -405,8 +407,7 @@ impl RewardWorkers {
                 }
                 let first_pays =
                     substitute.outranked > 0 && !self.has_warned_of_outranking.swap(true, Ordering::Relaxed);
-                (counts.is_warning_due() || first_pays)
-                    .then(|| self.warning(failures, calls, substitute.describe(&self.reward, value)))
+                (counts.is_warning_due() || first_pays).then(|| self.warning(failures, calls, substitute, value))
             }
             (None, _) if none_count > 0 && self.reward.may_leave_unscored() => {
                 // Once the reward has scored something, nones from a function of lists are normal, as in TRL. A
@@ -472,13 +473,20 @@ impl RewardWorkers {
         Box::new(Diagnostic::error(Code::RewardFailed, self.reward.span, message).help(help))
     }
 
-    /// R403 for `failures`, of which there is at least one. `replaced` says which score they get.
-    fn warning(&self, failures: &[(String, Failure)], calls: usize, replaced: String) -> Diagnostic {
+    /// R403 for `failures`, of which there is at least one.
+    fn warning(
+        &self,
+        failures: &[(String, Failure)],
+        calls: usize,
+        substitute: &Substitute,
+        declared: &Const,
+    ) -> Diagnostic {
+        let replaced = substitute.describe(&self.reward, declared);
         let name = &self.reward.name;
         let (at, first) = &failures[0];
         let failed = failures.len();
 
-        let unscored = failures.iter().filter(|(_, failure)| self.leaves_unscored(failure)).count();
+        let unscored = failures.iter().filter(|(_, failure)| self.leaves_unscored(failure, substitute)).count();
         let left_out =
             format!("{unscored} that failed together get no score from it, though any other rewards still count");
         let consequence = match unscored {

@@ -308,7 +308,9 @@ impl Sema<'_> {
             let name = Name { text: self.unused_item_name(&stem), span: written_at };
             let scorer = self.declare_scorer(entry, &name)?;
             if let Scorer::Reward(reward) = scorer {
-                self.graph.rewards[reward.0 as usize].options.weight = (weight != 1.0).then_some(weight);
+                let options = &mut self.graph.rewards[reward.0 as usize].options;
+                options.weight = (weight != 1.0).then_some(weight);
+                options.is_summand = entries.len() > 1;
             }
             terms.push(Term { scorer, name: name.text, weight });
         }
