@@ -68,6 +68,13 @@ def broken_at_first(response, trainer_state):
     assert trainer_state.global_step > 0
     return -3
 
+def zero(response):
+    return 0
+
+def broken_on_a_group(completions, prompts, **kwargs):
+    assert vars(broken_on_a_group).setdefault("first", prompts[0]) not in prompts
+    return [-3] * len(completions)
+
 def of_messages(completions, prompts, **kwargs):
     return [(turns[0]["role"], prompt[-1]["role"]) == ("assistant", "user") for turns, prompt in zip(completions, prompts)]
 
@@ -222,9 +229,23 @@ class Failures(Colours):
 
     def test_failures_before_any_score_get_no_zero(self):
         words = ["base=./model", "prompts=rows.jsonl", "held=held.jsonl", "steps=2", "batch=2", "limit=8"]
-        run = self.train("remax", *words, "score=reward.py:broken_at_first")
+        run = self.train("remax", *words, "score=reward.py:broken_at_first", "eval_samples=2", "held_rows=1")
         self.assertEqual([row["reward"] for row in run.metrics], [None, -3])
-        self.assertEqual([row["held_reward"] for row in run.evals], [None, -3])
+        for metric in "held_reward", "held_reward.pass@2":
+            self.assertEqual([row[metric] for row in run.evals], [None, -3])
+
+    def test_first_failures_in_a_list_update_nothing(self):
+        words = ["base=./model", "prompts=rows.jsonl", "steps=2", "limit=8", "--ranks=2"]
+        for program, *sizes in ["ppo", "batch=4", "group=1"], ["replay_grpo", "batch=2", "group=2"]:
+            run = self.train(program, *words, *sizes, "score=reward.py:broken_at_first,reward.py:zero", out=program)
+            self.assertIsNone(run.metrics[0]["policy.loss"])
+            self.assertEqual(re.findall(r"iteration (\d) skips the updates", str(run.diagnostics)), ["1"])
+        self.assertIsNotNone(rlhf.load_run("ppo").metrics[1]["policy.loss"])
+
+    def test_failed_group_in_a_list_gets_the_worst_score(self):
+        words = ["base=./model", "prompts=rows.jsonl", "steps=1", "batch=4", "limit=8", "score.workers=1"]
+        run = self.train("grpo", *words, "score=reward.py:broken_on_a_group,reward.py:zero")
+        self.assertEqual((run.metrics[0]["reward"], run.metrics[0]["broken_on_a_group/failed"]), (-3, 0.25))
 
     def test_failure_of_a_positive_reward_gets_zero(self):
         self.assertEqual(self.rewards("score=reward.py:error", out="run")[0], {0})

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use rlhf_base::{disk, eval_rows, secrets, untrusted};
 use rlhf_graph::display::abridged;
-use rlhf_graph::{AxisId, DATA_SOURCE, DataId, Elem, ExprRef, Graph, NodeKind, Op, Scope};
+use rlhf_graph::{AxisId, DATA_SOURCE, DataId, Elem, ExprRef, Graph, NodeKind, Scope};
 use rlhf_image::reference;
 use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::{BEST, LineStamp, SCORE};
@@ -107,8 +107,10 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
 
         // Without any score, there is no worst one to stand in.
         for metric in graph.evals[eval].metrics.iter().filter(|metric| all_failed(&rows, &metric.name)) {
-            if reads_only_failures(graph, metric.expr, frame) {
-                frame.metrics.insert(metric.name.clone(), None);
+            if graph.unfolded_values(metric.expr).any(|(_, node)| frame.lacks_worst_score(node)) {
+                let derived =
+                    frame.metrics.iter_mut().filter(|(name, _)| statistics::measured_metric(name) == metric.name);
+                derived.for_each(|(_, value)| *value = None);
             }
         }
         if rows.len() > MAX_ROWS {
@@ -152,14 +154,6 @@ pub(super) fn all_failed(rows: &[EvalRow], metric: &str) -> bool {
     measured.peek().is_some() && measured.all(|row| row.has_failed(metric))
 }
 
-/// Whether a metric reads a reward with `otherwise: worst` that has scored nothing.
-fn reads_only_failures(graph: &Graph, metric: ExprRef, frame: &Frame) -> bool {
-    graph.unfolded(metric).into_iter().any(|part| match graph.expr(part).op {
-        Op::Value(value) => graph.node_of(value).is_some_and(|node| frame.lacks_worst_score(node)),
-        _ => false,
-    })
-}
-
 /// Gives the rows with responses the cells that rewards take, and the declared ones that are neither prompts nor messages.
 fn add_columns(setup: &Setup, scope: Scope, data: DataId, rows: &mut [EvalRow]) -> Result<()> {
     let in_prompt = rlhf_data::prompt_columns(setup.graph, scope, data);
@@ -181,9 +175,7 @@ fn add_columns(setup: &Setup, scope: Scope, data: DataId, rows: &mut [EvalRow]) 
 /// The positions of the rows on which a metric reads `otherwise:`, of a reward or of the environment of one of the `calls`.
 fn failed_rows(graph: &Graph, metric: ExprRef, frame: &Frame, calls: &[CallSamples]) -> Result<BTreeSet<usize>> {
     let mut failed = BTreeSet::new();
-    for part in graph.unfolded(metric) {
-        let Op::Value(value) = graph.expr(part).op else { continue };
-        let Some(node) = graph.node_of(value) else { continue };
+    for (value, node) in graph.unfolded_values(metric) {
         failed.extend(frame.failed_rows(node));
 
         let kind = &graph.dag.node(node).kind;

@@ -1,7 +1,7 @@
 //! The figures of an evaluation that follow from its rows: means by source, pass@k, and errors over distinct prompts.
 
 use indexmap::{IndexMap, IndexSet};
-use rlhf_graph::{Graph, Metric, Op, Reduce, Unary};
+use rlhf_graph::{Binary, ExprRef, Graph, Metric, Op, Reduce, Unary};
 use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
 use rlhf_plan::job::{Report, STANDARD_ERROR};
 
@@ -31,7 +31,8 @@ pub fn add_source_means(setup: &Setup, rows: &[EvalRow], report: &mut Report) {
     }
 
     for (source, rows) in by_source {
-        let logged = names.iter().filter(|name| report.metrics.get(**name) != Some(&None));
+        let is_void = |name: &str| report.metrics.get(measured_metric(name)) == Some(&None);
+        let logged = names.iter().filter(|name| !is_void(name));
         let means = logged.filter_map(|name| Some((name.to_string(), mean(&rows, name)?)));
         report.sources.insert(source.into(), means.collect());
     }
@@ -41,11 +42,18 @@ pub fn add_source_means(setup: &Setup, rows: &[EvalRow], report: &mut Report) {
 /// the metric whose rows give its value. Returns a warning for each that belongs to none.
 pub(super) fn count_prompts_once(graph: &Graph, eval: usize, rows: &[EvalRow], metrics: &mut Metrics) -> Vec<Fault> {
     let mut warnings = vec![];
-    for Metric { name, span, .. } in graph.evals[eval].metrics.iter().filter(|metric| is_error(graph, metric)) {
+    for Metric { name, span, expr } in graph.evals[eval].metrics.iter().filter(|metric| is_error(graph, metric)) {
         let Some(logged) = metrics.get_mut(name).filter(|error| **error > Some(0.0)) else { continue };
+        let scale = constant_factor(graph, *expr);
         let mut names = rows.iter().take(1).flat_map(|row| row.metrics.keys());
-        if let Some(deviations) = names.find_map(|name| deviations_of_prompts(rows, name, (*logged)?)) {
-            *logged = standard_error(&deviations);
+        // The mean may have the same factor, as a percentage does.
+        let matching = |name: &String| {
+            [scale, 1.0]
+                .into_iter()
+                .find_map(|scale| Some((scale, deviations_of_prompts(rows, name, (*logged)? / scale)?)))
+        };
+        if let Some((scale, deviations)) = names.find_map(matching) {
+            *logged = standard_error(&deviations).map(|error| scale * error);
         } else if by_prompt(&Vec::from_iter(rows)).len() < rows.len() {
             let message = format!("if `{name}` is a margin of error, it is too small: it counts each copy of a prompt");
             let help = "log `standard_error(x, ROWS)` by itself, beside `mean(x)`; that counts each prompt once";
@@ -53,6 +61,17 @@ pub(super) fn count_prompts_once(graph: &Graph, eval: usize, rows: &[EvalRow], m
         }
     }
     warnings
+}
+
+/// The constant that multiplies an expression, as 1.96 does in a margin of error.
+fn constant_factor(graph: &Graph, id: ExprRef) -> f64 {
+    let expr = graph.expr(id);
+    match (&expr.op, &expr.args[..]) {
+        (Op::Number(number), _) => *number,
+        (Op::Binary(Binary::Mul), &[a, b]) => constant_factor(graph, a) * constant_factor(graph, b),
+        (Op::Binary(Binary::Div), &[a, b]) => constant_factor(graph, a) / constant_factor(graph, b),
+        _ => graph.definition(id).map_or(1.0, |defined| constant_factor(graph, defined)),
+    }
 }
 
 /// Whether a metric is called a standard error, or has the square root of a count as one does.
@@ -103,6 +122,11 @@ pub(super) fn add_pass_at_k(mut names: Vec<&str>, rows: &mut [EvalRow], metrics:
             .help("a `measure=` that returns true or false gives a pass rate")
     };
     names.iter().map(warning).collect()
+}
+
+/// A metric's name without any `.pass@k`.
+pub(super) fn measured_metric(name: &str) -> &str {
+    name.split_once(".pass@").map_or(name, |(measured, _)| measured)
 }
 
 /// The mean of the highest score over all subsets of `k` scores; `None` without any. For c ones among n zeros and
