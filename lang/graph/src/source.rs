@@ -147,6 +147,11 @@ impl Source {
     }
 }
 
+/// Whether a source's name is that of a shipped module, such as `std.kl`, and not a path.
+pub fn is_shipped_library(name: &str) -> bool {
+    matches!(name.split_once('.'), Some(("task" | "std", _))) && !name.ends_with(".rlhf") && !name.contains('/')
+}
+
 /// Every text of one compilation: the program first, then what it imports.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {

@@ -3,7 +3,7 @@
 use super::args::MAX_ROWS;
 use super::{Env, Sema};
 use crate::graph::{Const, Param};
-use crate::source::FileId;
+use crate::source::is_shipped_library;
 use crate::syntax::ast::{Expr, ExprKind};
 
 /// The value of `eval_every=0` in a program that computes with it.
@@ -13,7 +13,8 @@ impl Sema<'_> {
     /// The value with which expressions read a param.
     pub(super) fn read_param(&mut self, index: usize) -> Option<Const> {
         let Param { name, value, span, .. } = self.graph.params.get(index)?;
-        let is_open = name == "eval_every" && *value == Const::Int(0) && span.file != FileId(0);
+        let is_open =
+            name == "eval_every" && *value == Const::Int(0) && is_shipped_library(&self.sources.get(span.file).name);
         self.open_interval_reads += usize::from(is_open);
         Some(if is_open { Const::Int(FIXED_INTERVAL as i64) } else { value.clone() })
     }
@@ -24,7 +25,10 @@ impl Sema<'_> {
         let min = if matches!(every.kind, ExprKind::Number { .. }) { 1 } else { 0 };
         let interval = self.integer(every, &mut Env::of_program(), "every", (min, MAX_ROWS))?;
 
-        if self.open_interval_reads > earlier_reads && interval == FIXED_INTERVAL {
+        if self.open_interval_reads > earlier_reads
+            && interval == FIXED_INTERVAL
+            && matches!(every.kind, ExprKind::Name(_))
+        {
             self.open_interval_reads = earlier_reads;
             return Some(0);
         }

@@ -250,5 +250,6 @@ fn eval_every_has_a_number_where_a_formula_reads_it() {
 
     assert_eq!(interval("eval_every", "2"), 0);
     assert_eq!(interval("2 * eval_every", "2"), 100);
+    assert_eq!(interval("max(eval_every, 50)", "2"), 50);
     assert_eq!(interval("eval_every", "(iteration % eval_every)"), 50);
 }

@@ -9,9 +9,10 @@ use std::path::Path;
 use rlhf_base::{secrets, untrusted};
 use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{Const, NO_DATA, Schedule};
+use rlhf_lang::source::is_shipped_library;
 use rlhf_plan::job::{DeviceType, JOB, MANIFEST, PROGRAM};
 
-use super::upgrade::{BeforeUpgrade, is_shipped_library};
+use super::upgrade::BeforeUpgrade;
 use super::{RunOptions, validate};
 use crate::program::Overrides;
 use crate::run_dir::RunDir;

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{Graph, NodeKind, Op, Reward, Sampling, TextOp};
+use rlhf_lang::source::is_shipped_library;
 
 use crate::{Program, RunDir, shipped_data};
 
@@ -100,11 +101,6 @@ fn prompt_settings(graph: &Graph) -> Vec<PromptSettings<'_>> {
         Some(PromptSettings { name: &node.name, additions, sampling })
     });
     settings.collect()
-}
-
-/// Whether a source is a module such as `task.sums` or `std.settings`, rather than a file.
-pub(super) fn is_shipped_library(name: &str) -> bool {
-    matches!(name.split_once('.'), Some(("task" | "std", _))) && !name.ends_with(".rlhf") && !name.contains('/')
 }
 
 /// Whether both commands have named a shipped program, and the user has not edited it.

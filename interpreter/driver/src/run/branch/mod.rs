@@ -15,7 +15,6 @@ use rlhf_lang::graph::{Graph, Schedule};
 use rlhf_plan::job::{END_STATE, Job, METRICS, PlanOrigin};
 use rlhf_plan::placement::Placement;
 
-use super::upgrade::is_shipped_library;
 use super::{RunOptions, keep};
 use crate::params::Params;
 use crate::program::{self, Overrides};
