@@ -182,27 +182,40 @@ impl<'a> Schedule<'a> {
         }
 
         // A per-row state changes only at the rows of this batch.
-        let State { per, key, .. } = graph.states[state.0 as usize];
+        let per = graph.states[state.0 as usize].per;
         if let Some((data, batch, _)) = graph.loads(Scope::Step).find(|(data, ..)| Some(*data) == per) {
-            let mut per_row = self.position.states[&state].numbers()?;
             let rows = frame.data_rows(graph, *value.axes.first().unwrap_or(&batch))?;
             let written =
                 rows.into_iter().zip(numbers.iter().copied().cycle()).filter(|(_, number)| !is_unscored(number));
-            match key {
-                Some(column) => set_by_key(&mut per_row, written, &self.row_keys(data, batch, column)?),
-                None => written.for_each(|(row, number)| per_row[row] = number),
-            }
-            let per_row = Tensor::f_from_slice(&per_row)?;
-            value = match value.data {
-                Data::Bool(_) => Value::bool(vec![], &per_row),
-                _ => Value::num(vec![], &per_row),
-            };
+            value = self.state_with_rows(state, data, batch, written)?;
         } else if numbers.iter().any(is_unscored) {
             value = frame.env.states[&state].clone();
         }
 
         frame.next.insert(state, value);
         Ok(())
+    }
+
+    /// A per-row state with new numbers at some rows of its dataset, and at all rows that share their keys.
+    pub(super) fn state_with_rows(
+        &self,
+        state: StateId,
+        data: DataId,
+        axis: AxisId,
+        written: impl Iterator<Item = (usize, f64)>,
+    ) -> Result<Value> {
+        let current = &self.position.states[&state];
+        let mut per_row = current.numbers()?;
+        match self.setup.graph.states[state.0 as usize].key {
+            Some(column) => set_by_key(&mut per_row, written, &self.row_keys(data, axis, column)?),
+            None => written.for_each(|(row, number)| per_row[row] = number),
+        }
+
+        let per_row = Tensor::f_from_slice(&per_row)?;
+        Ok(match current.data {
+            Data::Bool(_) => Value::bool(vec![], &per_row),
+            _ => Value::num(vec![], &per_row),
+        })
     }
 
     /// The frame of an iteration, with the next batch of each dataset. `previous` is the previous round of `rounds:`, if
@@ -383,7 +396,7 @@ fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
 }
 
 /// Averages the `written` (row, number) pairs by key, and sets every row with such a key to that mean.
-pub(super) fn set_by_key(per_row: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
+fn set_by_key(per_row: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
     let mut means: HashMap<u64, (f64, f64)> = HashMap::new();
     for (row, number) in written {
         let (count, mean) = means.entry(keys[row]).or_default();
