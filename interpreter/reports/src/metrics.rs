@@ -48,7 +48,7 @@ pub struct Series {
     pub evals: Vec<(f64, f64)>,
     /// The corners of the band of one standard error around the evaluations, if that is logged.
     pub error_band: Vec<(f64, f64)>,
-    /// The same metric in the parent of a branch.
+    /// The parent's series of this metric, if the run is a branch.
     pub parent: Option<Box<Series>>,
     /// The iterations after which the run was changed.
     pub changes: Vec<f64>,

@@ -43,7 +43,7 @@ impl Schedule<'_> {
 
         if self.setup.last > done || !self.setup.moved_rows.is_empty() {
             for load in self.reported_loads() {
-                events::emit(Event::Note { text: self.planned_rows(load) + &self.data_use(load.0).clauses() });
+                events::emit(Event::Note { text: self.planned_rows(load, done) + &self.data_use(load.0).clauses() });
             }
         }
         if self.setup.rank == 0 {
@@ -148,14 +148,16 @@ impl Schedule<'_> {
     }
 
     /// The status line about a dataset at the start, such as "data  80 of 100 rows of `train`, in 10 iterations of 8".
-    fn planned_rows(&self, load @ (data, axis, _): Load) -> String {
+    fn planned_rows(&self, load @ (data, axis, _): Load, done: usize) -> String {
         let table = &self.setup.tables[data.0 as usize];
         let epochs = &self.setup.epochs[&data];
         let rows = epochs.kept_rows();
         let batch = self.setup.graph.most(axis).unwrap_or(1);
-        let iterations = self.setup.last;
 
         let is_upper_bound = !self.setup.reads_in_order(data) || epochs.edited.is_some();
+        // Earlier iterations may have had other rows, or another batch.
+        let uncounted = if is_upper_bound { done } else { 0 };
+        let iterations = self.setup.last.saturating_sub(uncounted);
         let used = if is_upper_bound {
             rows.min(iterations.saturating_mul(batch).saturating_mul(self.rounds(load)))
         } else {
@@ -164,6 +166,9 @@ impl Schedule<'_> {
         let bound = if is_upper_bound { "at most " } else { "" };
         let share = self.share_of_rows(data, used);
         let mut text = format!("data  {bound}{share}, in {} of {batch}", count(iterations, "iteration"));
+        if uncounted > 0 {
+            text += &format!(" after iteration {done}");
+        }
 
         if table.rows_on_other_side() > 0 {
             text += &format!("; {} held out", table.rows_on_other_side());
@@ -181,7 +186,7 @@ impl Schedule<'_> {
             if self.setup.reads_in_order(data) && unused % batch > 0 {
                 text += &format!(", and it leaves out {}, too few for a batch", unused % batch);
             }
-        } else if iterations < epoch {
+        } else if self.setup.last < epoch {
             text += &format!("; an epoch would take {epoch}");
         } else if epoch > 0 && remainder > 0 && (used < rows || !is_upper_bound) {
             text += &format!("; an epoch leaves out {}, too few for a batch", count(remainder, "row"));

@@ -99,7 +99,7 @@ impl Saver<'_> {
         Ok(())
     }
 
-    /// What becomes of the rows of a changed dataset.
+    /// The sentence on how the epoch continues over a changed dataset.
     fn effect_of_edit(&self, data: DataId) -> String {
         match self.setup.moved_rows.get(&data) {
             Some(moved) => {

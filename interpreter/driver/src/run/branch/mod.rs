@@ -12,6 +12,7 @@ use rlhf_base::files;
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{Graph, Schedule};
+use rlhf_lang::source::is_shipped_library;
 use rlhf_plan::job::{END_STATE, Job, METRICS, PlanOrigin};
 use rlhf_plan::placement::Placement;
 
@@ -25,6 +26,7 @@ use crate::{Error, PlacementOptions, Program, Result, RunDir, shipped_data};
 use differences::Differences;
 
 const NO_STEP: &str = "there is nothing to run";
+const LENGTHS: [&str; 2] = ["steps", "epochs"];
 
 /// The request for a branch.
 #[derive(Clone, Debug)]
@@ -101,7 +103,11 @@ impl Branch {
         let (mut after, _) = program.compile_graph(NO_STEP)?;
 
         let written_length = after.schedule;
-        after.schedule = schedule(&state, before.schedule, written_length, &length)?;
+        let is_stated =
+            written_length != before.schedule || LENGTHS.iter().any(|name| self.params.values.contains_key(*name));
+        // The parent may have been extended beyond the length of its program.
+        after.schedule =
+            given_length(&length)?.unwrap_or(if is_stated { written_length } else { state.job.graph.schedule });
         if options.iterations != Some(0) {
             check_length(&state, after.schedule)?;
         }
@@ -159,8 +165,7 @@ impl Branch {
         let declared = program.compile().params;
         let is_unknown = |name: &str| declared.iter().all(|param| param.name != name);
         program.params.retain(|(name, _)| !(is_unknown(name) && program.inherited.contains_key(name)));
-        let length =
-            program.params.extract_if(.., |(name, _)| is_unknown(name) && ["steps", "epochs"].contains(&&**name));
+        let length = program.params.extract_if(.., |(name, _)| is_unknown(name) && LENGTHS.contains(&&**name));
         let length = length.collect();
         Ok((program, length))
     }
@@ -183,21 +188,21 @@ fn warnings_about_arguments(program: &Program) -> Vec<Diagnostic> {
     warnings.into_iter().map(|warning| Diagnostic { labels: vec![], ..warning }).collect()
 }
 
-/// The length of the branch, given those that the programs state `before` and `after`. The parent may have been extended.
-fn schedule(parent: &StoredRun, before: Schedule, after: Schedule, given: &Overrides) -> Result<Schedule> {
-    let Some((name, value)) = given.iter().find(|(_, value)| value != "0") else {
-        return Ok(if after == before { parent.job.graph.schedule } else { after });
-    };
+/// The length that `steps=` or `epochs=` gives a program without such a param.
+fn given_length(given: &Overrides) -> Result<Option<Schedule>> {
+    let Some((name, value)) = given.iter().find(|(_, value)| value != "0") else { return Ok(None) };
     let count = value
         .parse::<u32>()
         .map_err(|_| Error::usage(format!("`{name}={value}` is not a length"), "give a whole number"))?;
-    Ok(if name == "steps" { Schedule::Iterations(count as usize) } else { Schedule::Epochs(count as usize) })
+    Ok(Some(if name == "steps" { Schedule::Iterations(count as usize) } else { Schedule::Epochs(count as usize) }))
 }
 
 fn check_length(parent: &StoredRun, schedule: Schedule) -> Result<()> {
     let is_over = match schedule {
         Schedule::Iterations(count) => count <= parent.iteration,
-        Schedule::Epochs(_) => parent.is_complete && schedule == parent.job.graph.schedule,
+        Schedule::Epochs(count) => {
+            parent.is_complete && matches!(parent.job.graph.schedule, Schedule::Epochs(done) if count <= done)
+        }
     };
     if !is_over {
         return Ok(());
