@@ -2,7 +2,7 @@
 //!
 //! The ranks warn of changed data and weights, since only they know which rows and weights they read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -26,8 +26,8 @@ pub struct LaunchInputs {
     change: Option<Change>,
     /// Whether the best checkpoint so far was chosen by another measure, or on other rows.
     pub restarts_best: bool,
-    /// The files that were found edited during this launch.
-    edited: BTreeSet<String>,
+    /// The checksum of each file of code after the previous iteration, by path.
+    latest_digests: BTreeMap<String, String>,
 }
 
 impl LaunchInputs {
@@ -64,7 +64,7 @@ impl LaunchInputs {
             items: changed.into_iter().map(edit_item).collect(),
             measured_from: has_new_measure.then_some(earlier.iteration + usize::from(earlier.is_evaluated())),
         });
-        Ok(LaunchInputs { current, change, restarts_best, edited: BTreeSet::new() })
+        Ok(LaunchInputs { current, change, restarts_best, latest_digests: BTreeMap::new() })
     }
 
     /// Records the inputs, once the ranks have loaded them.
@@ -73,7 +73,7 @@ impl LaunchInputs {
         manifest.record_inputs(job, &self.current)
     }
 
-    /// Warns once of each file of code that was edited before the end of an iteration.
+    /// Warns of each file of code that was edited during an iteration.
     pub fn report_edits(
         &mut self,
         job: &Job,
@@ -86,9 +86,12 @@ impl LaunchInputs {
         let has_commands = job.graph.rewards.iter().any(|reward| matches!(reward.source, RewardSource::Command { .. }));
 
         for code in manifest.inputs.iter().filter(|input| input.kind == InputKind::Code) {
-            if !inputs::is_edited(code, folder) || !self.edited.insert(code.path.clone()) {
+            let Some(digest) = inputs::current_digest(code, folder) else { continue };
+            let previous = self.latest_digests.insert(code.path.clone(), digest.clone());
+            if digest == *previous.as_ref().unwrap_or(&code.sha256) {
                 continue;
             }
+
             let help = if !has_commands && inputs::imported(out, folder).contains(code) {
                 "the run keeps the code that it began with, until it is resumed; `rlhf run --from` branches with the new code"
             } else {
@@ -102,7 +105,8 @@ impl LaunchInputs {
                 "the edit may take effect at once, as it does in a command, so the gain and any checkpoint-best start again"
             };
             reporter.diagnostic(as_warning(
-                Diagnostic::bare(NO_CODE, format!("{code} was edited during the run")).help(help),
+                Diagnostic::bare(NO_CODE, format!("{code} was edited during the run, by iteration {iteration}"))
+                    .help(help),
             ));
         }
         Ok(())

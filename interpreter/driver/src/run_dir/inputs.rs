@@ -103,10 +103,10 @@ pub fn data_name(data: &Data) -> String {
     Vec::from_iter([&data.path].into_iter().chain(&data.config).chain(&data.split).cloned()).join(":")
 }
 
-/// Whether a file of code exists with other contents. `folder` is the program's.
-pub fn is_edited(code: &Input, folder: &Path) -> bool {
-    let files = digests(InputKind::Code, vec![folder.join(&code.path)]).unwrap_or_default();
-    files.last().is_some_and(|file| file.digest != code.sha256)
+/// The checksum that a file of code has now, if it exists. `folder` is the program's.
+pub fn current_digest(code: &Input, folder: &Path) -> Option<String> {
+    let mut files = digests(InputKind::Code, vec![folder.join(&code.path)]).unwrap_or_default();
+    files.pop().map(|file| file.digest)
 }
 
 /// The files that the workers of the run in `dir` have imported since [`forget_imports`], oldest first. `folder` is the program's.

@@ -5,6 +5,7 @@ import hashlib
 import importlib.machinery
 import json
 import os
+import sys
 import sysconfig
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,9 @@ def log_imports(folder: str | None) -> None:
         return
     try:
         pinned = copies = PinnedCode(Path(folder))
-    except OSError:
+    except OSError as error:
+        # Without records, the run takes an edit of the reward's file to have effect at once, and says so.
+        print(f"rlhf: the code cannot be copied for this launch, so edits may reach it: {error}", file=sys.stderr)
         return
 
     loader: Any = importlib.machinery.SourceFileLoader
