@@ -69,7 +69,8 @@ class Changes(Scene):
         Path("a.rlhf").write_text(VISITS.format(batch=5, condition="", shuffle="true", stale=""))
         Path("b.rlhf").write_text(VISITS.format(batch=2, condition="where id >= 0", shuffle="false", stale=""))
         samples = self.train("a.rlhf", "--iterations=2", out="a").samples
-        self.train("b.rlhf", "--from=a", "--iterations=4", out="b")
+        output = succeed("run", "b.rlhf", "--from=a", "--iterations=4", "--out=b")
+        self.assertRegex(output, "at most 4 of 24 rows of `\\w+`, in 2 iterations of 2 after iteration 2")
         succeed("run", "--resume=b")
 
         prompts = [sample["prompt"] for sample in samples + rlhf.load_run("b").samples]
@@ -152,6 +153,8 @@ class Changes(Scene):
         self.assertIn("schedules span 5 iterations, not 4", output)
         self.assertIn("may have trained on rows that `held`", output)
 
+        self.assertEqual(len(self.train("--from=parent@3", "steps=4", out="unextended").metrics), 1)
+
         Path("blind.toml").write_text('held = "none"')
         self.assertIn("keeps no best checkpoint", succeed("run", "--from=parent@3", "--params=blind.toml"))
 
@@ -204,6 +207,14 @@ class History(Scene):
         self.assertRegex(output, "was edited during the run.*keeps the code")
         self.assertEqual(curve("run", "reward")[2:], [7, 7])
 
+    def test_every_edit_is_reported(self):
+        # The call waits for the warning about the previous edit, so that the two are not seen as one.
+        edit = "print('#', file=open(__file__, 'a'), flush=True)"
+        wait = "os.system('for _ in $(seq 200); do grep -q edited run/diagnostics.jsonl && break; sleep 1; done')"
+        self.write_reward(7, f"step = trainer_state.global_step; step == 3 and {wait}; step in (1, 3) and {edit}")
+        output = succeed("run", "grpo", *TASK, "score.workers=1", "--out=run", "--threads=1")
+        self.assertGreaterEqual(output.count("was edited during"), 2)
+
     def test_module_that_is_imported_late_is_that_of_the_launch(self):
         Path("late.py").write_text("VALUE = 7")
         self.write_reward(
@@ -236,6 +247,13 @@ class Stored(Scene):
             succeed("run", f"--resume={name}")
             rows = curve(f"{name}-branch", "id")
             self.assertEqual(rows, curve(name, "id")[-len(rows) :])
+
+    def test_first_state_of_a_branch_resumes_without_its_parent(self):
+        shutil.copytree(ROOT / "tests/stored/branch-format-7", "run")
+        shutil.copy("run/rows.jsonl", ".")
+        succeed("run", "--resume=run")
+        # The parent read rows 0 to 2 singly, and the branch reads pairs.
+        self.assertEqual(curve("run", "id"), [3 + 4, 5 + 6])
 
 
 if __name__ == "__main__":

@@ -71,7 +71,7 @@ class Keeping(Scene):
 
 
 class Faults(Scene):
-    stride = 9
+    stride = 15
 
     def setUp(self):
         super().setUp()
@@ -79,8 +79,8 @@ class Faults(Scene):
         self.train(*LONG, "--keep-every=1", out="parent")
 
     def faults(self, process, first_target):
-        """The environments of a kill and of a full disk at each of the first changes."""
-        for at, kills in itertools.product(range(1, 25, self.stride), ["yes", ""]):
+        """The environments of a kill and of a full disk at some of the forty or so changes of the disk."""
+        for at, kills in itertools.product(range(1, 38, self.stride), ["yes", ""]):
             variables = {"FAULT_IN": process, "FAULT_FROM": first_target, "FAULT_AT": str(at), "FAULT_KILLS": kills}
             yield mock.patch.dict(os.environ, variables | {"LD_PRELOAD": os.path.abspath("faults.so")})
             Path("fault").unlink()
@@ -114,7 +114,7 @@ class Faults(Scene):
 
 
 class ManyFaults(Faults):
-    stride = 4
+    stride = 6
 
 
 if __name__ == "__main__":

@@ -75,6 +75,19 @@ fn stopped_run_saves_and_resumes_where_it_was() {
 }
 
 #[test]
+fn branch_takes_params_and_ends_as_the_unbroken_run() {
+    let scene = Scene::new();
+    scene.write("tiny.rlhf", PROGRAM);
+    scene.train(&["tiny.rlhf", "--iterations", "2", "--out", "parent"]);
+    scene.train(&["tiny.rlhf", "iterations=5", "--out", "whole"]);
+
+    let params = [("iterations".to_string(), "5".to_string())];
+    let branch = rlhf_driver::branch(scene.path("parent@2"), None, &params, &options(&scene, "branch"));
+    assert_eq!(branch.and_then(|run| run.wait()).expect("it trains").status, Status::Completed);
+    assert!(scene.bytes("branch/policy/model.safetensors") == scene.bytes("whole/policy/model.safetensors"));
+}
+
+#[test]
 fn dropping_a_run_saves_it() {
     let scene = Scene::new();
     let endless = program(&scene).with_param("iterations", 1_000_000);
