@@ -15,7 +15,7 @@ BETA = {"grpo": 0.04, "ppo": 0.2, "dpo": 0.1}
 class Job:
     name: str
     title: str
-    algorithm: Literal["grpo", "ppo", "sft", "dpo"]
+    algorithm: Literal["grpo", "rlvr", "ppo", "sft", "dpo"]
     # Rows per step.
     batch: int
     # Responses per row.
@@ -26,10 +26,24 @@ class Job:
     weights: Literal["all", "lora", "4bit"] = "all"
     # A Hugging Face id, if the model is not SmolLM2-135M.
     model: str | None = None
+    # Tokens of a system prompt that all rows share, and of a document in each row's prompt. `limit` counts neither.
+    system: int = 0
+    document: int = 0
+    # Rows whose responses all get the same reward.
+    tied: int = 0
+
+    @property
+    def trainer(self) -> str:
+        """The name of TRL's trainer."""
+        return "grpo" if self.algorithm == "rlvr" else self.algorithm
+
+    @property
+    def row_tokens(self) -> int:
+        return self.system + self.document + self.limit
 
     @property
     def is_sampled(self) -> bool:
-        return self.algorithm in ("grpo", "ppo")
+        return self.trainer in ("grpo", "ppo")
 
     @property
     def responses(self) -> int:
@@ -61,5 +75,8 @@ JOBS = {
         Job("sft", "SFT, 4 × up to 2,048", "sft", batch=4, group=1, limit=2048, lengths="uneven"),
         Job("dpo", "DPO, 2 pairs up to 2,048", "dpo", batch=2, group=2, limit=2048, lengths="uneven"),
         Job("1b", "GRPO on OLMo 2 1B, 4 × 64, LoRA", "grpo", batch=1, group=4, limit=64, weights="lora", model=OLMO),
+        Job("tied", "RLVR, 2 × 8 × 64 after 1,000, half tied", "rlvr", batch=2, group=8, limit=64, system=1000, tied=1),
+        Job("sft-system", "SFT, 8 × 128 after 2,000", "sft", batch=8, group=1, limit=128, system=2000),
+        Job("document", "GRPO, 8 × 32 after 4,200", "grpo", batch=1, group=8, limit=32, document=4200),
     ]
 }

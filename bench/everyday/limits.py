@@ -5,7 +5,7 @@ import platform
 import re
 import timeit
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from compare import matrix_peak
 from measuring import Json
 
 from .checkpoints import config_of
-from .jobs import LORA_RANK, Job
+from .jobs import BETA, LORA_RANK, Job
 from .rows import given_responses, prompt_tokens, rows_of
 
 F32_BYTES = 4
@@ -67,10 +67,15 @@ def work_of(job: Job, model: Path, lengths: list[int]) -> Work:
     """The work of a step that sampled responses of these lengths, or that read the job's rows.
 
     A prompt counts once, and so does the prefix of all prompts. Attention is causal, the head is only applied where the
-    loss reads it, frozen weights have no gradients, and nothing is recomputed.
+    loss reads it, frozen weights have no gradients, and nothing is recomputed. Tied groups are only sampled.
     """
-    sizes = Sizes.of(job, model)
     rows = rows_of(job, model)
+    trained = work_of_rows(job, model, rows[job.tied :], lengths[job.tied * job.group :])
+    return replace(work_of_rows(job, model, rows, lengths), training_flops=trained.training_flops)
+
+
+def work_of_rows(job: Job, model: Path, rows: list[Json], lengths: list[int]) -> Work:
+    sizes = Sizes.of(job, model)
     prompts = [prompt_tokens(model, row["prompt"]) for row in rows]
     scored = sum(lengths)
     if not job.is_sampled:
@@ -93,7 +98,7 @@ def work_of(job: Job, model: Path, lengths: list[int]) -> Work:
     forward = body + attention + head
 
     training = (3 if job.weights == "all" else 2) * (body + head) + 3 * (attention + adapters)
-    if job.algorithm != "sft":
+    if job.algorithm in BETA:
         training += forward
     if job.algorithm == "ppo":
         # The score and the old values count 1 each, and the critic's update 3.

@@ -34,7 +34,7 @@ def prepare(job: Job, model: Path, steps: int, folder: Path) -> list[str]:
         else:
             params["base"] = link_with_end_tokens(model, folder / "policy", mean_length=job.limit // 2)
 
-    match job.algorithm:
+    match job.trainer:
         case "grpo":
             params["score"] = f"{HERE / 'reward.py'}:checksum"
         case "ppo":
@@ -71,7 +71,7 @@ def step_of(job: Job, model: Path, event: Json, out: Path) -> Json:
         samples = [json.loads(line) for line in (out / "samples.jsonl").read_text().splitlines()]
         samples = [sample for sample in samples if sample["iteration"] == event["iteration"]]
         groups = [{sample["reward"] for sample in samples if sample["row"] == row} for row in range(job.batch)]
-        expect("rlhf's groups whose rewards vary", sum(len(rewards) > 1 for rewards in groups), job.batch)
+        expect("rlhf's groups whose rewards vary", sum(len(rewards) > 1 for rewards in groups), job.batch - job.tied)
         lengths = [sample["extra"]["score"]["tokens"] for sample in samples]
 
     expect("rlhf's response tokens", event["sampled_tokens" if job.is_sampled else "answer_tokens"], sum(lengths))

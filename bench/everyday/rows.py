@@ -14,6 +14,7 @@ from .jobs import Job
 
 # The messages of each conversation, as shares of the job's limit. The user begins.
 DEMONSTRATIONS = [[0.05, 0.25, 0.05, 0.3, 0.05, 0.3], [0.04, 0.11, 0.03, 0.12], [0.04, 0.11], [0.03, 0.05]]
+ONE_TURN = [0.4, 0.6]
 # The same for a pair's prompt, and then its chosen and its rejected response.
 PAIRS = [([0.05, 0.15, 0.05], 0.75, 0.4), ([0.04], 0.06, 0.1)]
 
@@ -29,12 +30,16 @@ class Response:
 
 def rows_of(job: Job, model: Path) -> list[Json]:
     """Rows in TRL's conversational form: sums for a job that samples, and else conversations of random words."""
-    if job.is_sampled:
-        sums = short_rows("grpo", model)[: job.batch]
-        return [{"prompt": [{"role": "user", "content": row["question"]}]} for row in sums]
-
     words = one_token_words(model)
     draw = random.Random(0)
+    system = [{"role": "system", "content": " ".join(draw.choices(words, k=job.system))}] if job.system else []
+
+    if job.is_sampled:
+        rows = []
+        for index, row in enumerate(short_rows("grpo", model)[: job.batch]):
+            question = " ".join([*draw.choices(words, k=job.document), row["question"]])
+            rows.append({"prompt": [*system, {"role": "user", "content": question}], "is_tied": index < job.tied})
+        return rows
 
     def continued(messages: list[Json], shares: list[float]) -> list[Json]:
         for share in shares:
@@ -46,8 +51,9 @@ def rows_of(job: Job, model: Path) -> list[Json]:
         return messages
 
     if job.algorithm == "sft":
-        conversations = [continued([], shares) for shares in DEMONSTRATIONS]
-        return [{"prompt": messages[:1], "completion": messages[1:]} for messages in conversations]
+        shapes = DEMONSTRATIONS if job.lengths == "uneven" else [ONE_TURN] * job.batch
+        conversations = [continued([], shares) for shares in shapes]
+        return [{"prompt": system + messages[:1], "completion": messages[1:]} for messages in conversations]
 
     pairs = []
     for history, *shares in PAIRS:
@@ -71,7 +77,7 @@ def given_responses(model: Path, row: Json) -> list[Response]:
     messages = row["prompt"] + row["completion"]
     ids = tokens(model, messages)
     trained: set[int] = set()
-    for turn in range(1, len(messages), 2):
+    for turn in range(len(row["prompt"]), len(messages), 2):
         first = len(prompt_tokens(model, messages[:turn]))
         trained.update(range(first, ids.index(tokenizer_of(model).eos_token_id, first) + 1))
     return [Response(ids[start:], [position in trained for position in range(start, len(ids))])]

@@ -23,14 +23,14 @@ def set_up_sampler(sampler: Sampler, job: Job) -> Json:
         adapt_vllm_to_cpu()
         return {
             "use_vllm": True,
-            "vllm_max_model_length": PROMPT_TOKENS + job.limit,
+            "vllm_max_model_length": PROMPT_TOKENS + job.row_tokens,
             "vllm_importance_sampling_correction": False,
             # vLLM refuses temperatures above 2.
             "generation_kwargs": {"ignore_eos": True, "stop_token_ids": [], "temperature": 1.0, "detokenize": False},
         }
 
     if sampler == "continuous batching":
-        pages = job.responses * math.ceil((PROMPT_TOKENS + job.limit) / PAGE_TOKENS)
+        pages = job.responses * math.ceil((PROMPT_TOKENS + job.row_tokens) / PAGE_TOKENS)
         cache = {"page_size": PAGE_TOKENS, "num_blocks": 2 * pages, "max_batch_tokens": 256}
         return {"use_transformers_continuous_batching": True, "transformers_continuous_batching_config": cache}
 

@@ -3,13 +3,13 @@
 import json
 import math
 import sys
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from measuring import ROOT, Json, Results, RunFailed, expect, scratch
 
 from .checkpoints import write_reward_model
-from .jobs import Job
+from .jobs import BETA, Job
 from .limits import Sizes
 from .processes import run_side
 from .rows import prompt_tokens, rows_of
@@ -67,6 +67,9 @@ class Peer:
         if len(samplers) == len(batchings) == 1:
             return default_sampler, default_batching, []
 
+        # Long prompts are shortened as responses are.
+        job = replace(self.job, system=int(share * self.job.system), document=int(share * self.job.document))
+        trial = replace(self, job=job)
         sampling: dict[Sampler, float] = {}
         training: dict[Batching, float] = {}
         failures = []
@@ -74,7 +77,7 @@ class Peer:
             sampler = samplers.pop(0) if samplers else default_sampler
             batching = batchings.pop(0) if batchings else default_batching
             try:
-                step = self.run(f"trial {sampler} {batching}", sampler, batching, [self.shortened(share)])["steps"][0]
+                step = trial.run(f"trial {sampler} {batching}", sampler, batching, [self.shortened(share)])["steps"][0]
             except RunFailed as failure:
                 failures.append(f"{self.describe(sampler, batching)} failed: {failure}")
                 if sampler != default_sampler and batching not in training:
@@ -132,7 +135,7 @@ class Peer:
 
         for step in steps:
             expect("TRL's updates in a step", step["updates"], 1)
-            expect("TRL's reference pass", step["has_reference"], job.algorithm != "sft")
+            expect("TRL's reference pass", step["has_reference"], job.algorithm in BETA)
             expect("TRL's adapter parameters", step["adapters"], Sizes.of(job, self.model).adapters)
 
         # DPO's first loss is always ln 2, so only its gradient depends on the tokens.

@@ -113,8 +113,8 @@ def grpo(run: Run, report: Report) -> Any:
         num_generations=job.group,
         max_completion_length=job.limit,
         temperature=job.temperature,
-        beta=BETA["grpo"],
-        loss_type="grpo",
+        beta=BETA.get(job.algorithm, 0.0),
+        loss_type="dapo" if job.algorithm == "rlvr" else "grpo",
         **set_up_sampler(run.sampler, job),
         **run.settings(job.responses),
     )
@@ -221,7 +221,7 @@ def main(settings: Json, folder: Path) -> None:
     run = Run(job, Path(settings["model"]), settings["sampler"], batching, settings["lengths"], folder)
 
     report = Report()
-    trainer = {"grpo": grpo, "ppo": ppo, "sft": sft, "dpo": dpo}[job.algorithm](run, report)
+    trainer = {"grpo": grpo, "ppo": ppo, "sft": sft, "dpo": dpo}[job.trainer](run, report)
     if job.algorithm == "ppo":
         expect("TRL's activation checkpointing", trainer.policy_model.is_activation_checkpointing, False)
         expect("TRL's autocast", trainer.accelerator.native_amp, False)

@@ -23,17 +23,17 @@ class Batching:
 
 def samplers_of(job: Job) -> list[Sampler]:
     """TRL's default comes first."""
-    return ["generate", "static cache", "continuous batching", "vLLM"] if job.algorithm == "grpo" else ["generate"]
+    return ["generate", "static cache", "continuous batching", "vLLM"] if job.trainer == "grpo" else ["generate"]
 
 
 def batchings_of(job: Job) -> list[Batching]:
     if job.algorithm == "sft":
-        return [Batching(1), Batching(1, "packed"), Batching(job.batch, "padding-free")]
+        return [Batching(1)] if job.system else [Batching(1), Batching(1, "packed"), Batching(job.batch, "padding-free")]
     if job.algorithm == "dpo":
         return [Batching(1)]
 
-    sizes = [job.responses // parts for parts in (8, 4, 2, 1)]
-    return [Batching(size) for size in sizes if 0 < size * job.limit <= MICRO_BATCH_TOKENS]
+    sizes = [size for size in range(1, job.responses + 1) if job.responses % size == 0]
+    return [Batching(size) for size in sizes if size == 1 or size * job.row_tokens <= MICRO_BATCH_TOKENS][-4:]
 
 
 def untried(job: Job) -> list[str]:
@@ -42,7 +42,9 @@ def untried(job: Job) -> list[str]:
         return ["vLLM, continuous batching and packing (the PPO trainer has none of them)"]
     if job.algorithm == "dpo":
         return ["padding-free (disabled in the DPO trainer)", "larger micro-batches (too much memory)"]
+    if job.algorithm == "sft" and job.system:
+        return ["packing and larger micro-batches (one row already has over 2,000 tokens, and no padding)"]
     if job.algorithm == "sft":
         return ["larger padded micro-batches (they mostly add padding)"]
-    too_large = ["one micro-batch (too much memory)"] if job.responses * job.limit > MICRO_BATCH_TOKENS else []
+    too_large = ["one micro-batch (too much memory)"] if job.responses * job.row_tokens > MICRO_BATCH_TOKENS else []
     return ["packing (the GRPO trainer has none)", *too_large]
