@@ -80,7 +80,7 @@ class Samples(Benchmarks):
         self.assertRegex(often, r"± 0\.\d+ in held_reward .*10 prompts asked 40 times.*too few prompts")
         self.assertNotRegex(often, "standard_error|pass@")
 
-    def test_renamed_and_scaled_errors_are_corrected_and_other_formulas_named(self):
+    def test_standard_error_counts_prompts_in_any_formula(self):
         write_rows("copies.jsonl", rows(range(5, 15)) * 4)
         Path("errors.rlhf").write_text("""
 use std.settings { standard_error }
@@ -94,14 +94,18 @@ eval every 1 over held[H] {
   best = generate(policy, prompt, temperature: 0)[T: ..2]
   lp = logp(policy, best)
   x = sum(lp, T)
-  log x: mean(x), noise: standard_error(x, H), margin: 2 * standard_error(x, H), upper: 1 + standard_error(x, H)
+  error = standard_error(x, H)
+  log x: mean(x), noise: error, upper: mean(x) + 2 * error, unlogged: standard_error(3 * x, H) ^ 2
+  log textbook: std(x, H) / sqrt(count(x, H)), bound: 0.5 / sqrt(count(x, H))
 }
 """)
-        run = self.train("errors.rlhf", "--iterations=0")
+        run = self.train("errors.rlhf", "--iterations=0", "--ranks=2")
         values = [row["x"] for row in run.eval_rows[:10]]
-        self.assertAlmostEqual(run.evals[0]["noise"], statistics.stdev(values) / 10**0.5, places=5)
-        self.assertAlmostEqual(run.evals[0]["margin"], 2 * run.evals[0]["noise"])
-        self.assertEqual(re.findall(r"if `(\w+)` is a margin", str(run.diagnostics)), ["upper"])
+        error = statistics.stdev(values) / 10**0.5
+        upper = statistics.mean(values) + 2 * error
+        for name, expected in {"noise": error, "upper": upper, "unlogged": 9 * error**2, "textbook": error}.items():
+            self.assertAlmostEqual(run.evals[0][name], expected, places=4, msg=name)
+        self.assertEqual(re.findall(r"if `(\w+)` is a margin", str(run.diagnostics)), ["bound"])
 
     def test_gain_agrees_with_the_means_if_samples_are_unscored(self):
         words = ["score=reward.py:partial", "held=held.jsonl", "eval_samples=8", "--keep-best=held_reward.pass@4"]

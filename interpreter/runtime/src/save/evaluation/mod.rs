@@ -3,6 +3,7 @@
 //! Every rank knows the lengths of all responses, so each holder shortens its own before it sends them. What rank 0 receives is
 //! therefore bounded, whatever the number of ranks.
 
+mod clustered_errors;
 mod row_means;
 mod shorten;
 mod statistics;
@@ -101,8 +102,8 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
         }
         add_columns(setup, scope, data, &mut rows)?;
 
-        let mut warnings = statistics::count_prompts_once(graph, eval, &rows, &mut frame.metrics);
-        warnings.extend(statistics::add_pass_at_k(graph.pass_at_k_metrics(eval), &mut rows, &mut frame.metrics));
+        clustered_errors::count_prompts_once(setup, eval, axis, &rows, frame)?;
+        let warnings = statistics::add_pass_at_k(graph.pass_at_k_metrics(eval), &mut rows, &mut frame.metrics);
         warnings.into_iter().for_each(|warning| setup.warn_once(warning));
 
         // Without any score, there is no worst one to stand in.

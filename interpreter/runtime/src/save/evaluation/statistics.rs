@@ -1,18 +1,15 @@
-//! The figures of an evaluation that follow from its rows: means by source, pass@k, and errors over distinct prompts.
+//! The figures of an evaluation that follow from its rows: means by source, and pass@k.
 
 use indexmap::{IndexMap, IndexSet};
-use rlhf_graph::{Binary, ExprRef, Graph, Metric, Op, Reduce, Unary};
-use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
-use rlhf_plan::job::{Report, STANDARD_ERROR};
+use rlhf_graph::Metric;
+use rlhf_plan::eval_row::EvalRow;
+use rlhf_plan::job::Report;
 
 use super::row_means;
 use crate::fault::Fault;
 use crate::setup::Setup;
 
 type Metrics = IndexMap<String, Option<f64>>;
-
-/// The relative difference up to which two standard errors are the same figure.
-const ROUNDING: f64 = 1e-4;
 
 /// Reports each source's mean of every metric that rows have.
 pub fn add_source_means(setup: &Setup, rows: &[EvalRow], report: &mut Report) {
@@ -36,54 +33,6 @@ pub fn add_source_means(setup: &Setup, rows: &[EvalRow], report: &mut Report) {
         let means = logged.filter_map(|name| Some((name.to_string(), mean(&rows, name)?)));
         report.sources.insert(source.into(), means.collect());
     }
-}
-
-/// Corrects the logged standard errors that have counted the copies of a prompt as independent rows. An error belongs to
-/// the metric whose rows give its value. Returns a warning for each that belongs to none.
-pub(super) fn count_prompts_once(graph: &Graph, eval: usize, rows: &[EvalRow], metrics: &mut Metrics) -> Vec<Fault> {
-    let mut warnings = vec![];
-    for Metric { name, span, expr } in graph.evals[eval].metrics.iter().filter(|metric| is_error(graph, metric)) {
-        let Some(logged) = metrics.get_mut(name).filter(|error| **error > Some(0.0)) else { continue };
-        let scale = constant_factor(graph, *expr);
-        let mut names = rows.iter().take(1).flat_map(|row| row.metrics.keys());
-        // The mean may have the same factor, as a percentage does.
-        let matching = |name: &String| {
-            [scale, 1.0]
-                .into_iter()
-                .find_map(|scale| Some((scale, deviations_of_prompts(rows, name, (*logged)? / scale)?)))
-        };
-        if let Some((scale, deviations)) = names.find_map(matching) {
-            *logged = standard_error(&deviations).map(|error| scale * error);
-        } else if by_prompt(&Vec::from_iter(rows)).len() < rows.len() {
-            let message = format!("if `{name}` is a margin of error, it is too small: it counts each copy of a prompt");
-            let help = "log `standard_error(x, ROWS)` by itself, beside `mean(x)`; that counts each prompt once";
-            warnings.push(Fault::new(message).help(help).at(*span));
-        }
-    }
-    warnings
-}
-
-/// The constant that multiplies an expression, as 1.96 does in a margin of error.
-fn constant_factor(graph: &Graph, id: ExprRef) -> f64 {
-    let expr = graph.expr(id);
-    match (&expr.op, &expr.args[..]) {
-        (Op::Number(number), _) => *number,
-        (Op::Binary(Binary::Mul), &[a, b]) => constant_factor(graph, a) * constant_factor(graph, b),
-        (Op::Binary(Binary::Div), &[a, b]) => constant_factor(graph, a) / constant_factor(graph, b),
-        _ => graph.definition(id).map_or(1.0, |defined| constant_factor(graph, defined)),
-    }
-}
-
-/// Whether a metric is called a standard error, or has the square root of a count as one does.
-fn is_error(graph: &Graph, metric: &Metric) -> bool {
-    let roots = graph
-        .unfolded(metric.expr)
-        .into_iter()
-        .filter(|id| graph.expr(*id).op == Op::Unary(Unary::Sqrt) && graph.expr(*id).ty.axes.is_empty());
-    let mut operands = roots.flat_map(|root| graph.unfolded(root)).map(|id| graph.expr(id));
-    metric.name.contains(STANDARD_ERROR)
-        || operands
-            .any(|expr| matches!(expr.op, Op::Len(_) | Op::Reduce { op: Reduce::Count, .. }) && expr.ty.axes.is_empty())
 }
 
 /// Adds pass@k of these metrics where every problem of a source was sampled n times: for k = 2, 4, 8, … and n. The first
@@ -145,19 +94,6 @@ fn best_of(scores: &[Option<f64>], k: usize) -> Option<f64> {
         expected -= chance * (scores[size] - scores[size - 1]);
     }
     Some(expected)
-}
-
-/// Each prompt's part in the error of a metric, if some repeat and its error over rows is the `logged` one.
-fn deviations_of_prompts(rows: &[EvalRow], name: &str, logged: f64) -> Option<Vec<f64>> {
-    let (rows, values): (Vec<&EvalRow>, Vec<f64>) = rows.iter().filter_map(|row| Some((row, row.value(name)?))).unzip();
-    let mean = mean(&rows, name)?;
-    let deviations = Vec::from_iter(values.iter().map(|value| (value - mean) / rows.len() as f64));
-    let prompts = by_prompt(&rows);
-    if prompts.len() == rows.len() || (standard_error(&deviations)? - logged).abs() > ROUNDING * logged {
-        return None;
-    }
-
-    Some(prompts.iter().map(|copies| copies.iter().map(|at| deviations[*at]).sum()).collect())
 }
 
 /// The weighted mean of a metric over the rows that have a value.
