@@ -43,7 +43,7 @@ use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
 pub use local_code::local_code;
 pub use preview::{DataPreview, Preview};
-pub use prompts::{prompt_images, prompt_tokens};
+pub use prompts::{common_prefix_tokens, prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
 pub use row_lengths::{RowLengths, row_lengths};

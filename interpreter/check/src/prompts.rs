@@ -5,6 +5,7 @@ use std::path::Path;
 use rlhf_data::Extent;
 use rlhf_image::tokens::SequenceImages;
 use rlhf_lang::graph::{Graph, Scope};
+use rlhf_plan::prefixes::BLOCK;
 use rlhf_plan::tower::PromptImages;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,6 +19,15 @@ use super::view::View;
 /// whose tokenizer and data are on this machine, and cached on disk.
 pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
     prompt_tokens_in(&mut ResultCache::user(), graph, folder)
+}
+
+/// The tokens with which all of those prompts begin, in whole blocks; 0 if that is unknown.
+pub fn common_prefix_tokens(graph: &Graph, folder: &Path) -> usize {
+    let tokens = measure("prefix", &mut ResultCache::user(), graph, folder, |prompts| {
+        let (first, others) = prompts.split_first()?;
+        others.iter().map(|other| first.iter().zip(other).take_while(|(a, b)| a == b).count()).min()
+    });
+    tokens.unwrap_or(0) / BLOCK * BLOCK
 }
 
 /// The images in the prompts of the first call that has any.

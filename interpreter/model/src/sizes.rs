@@ -1,10 +1,12 @@
 //! Size limits of passes, chunks, KV pages and buckets. None of them changes a result beyond rounding.
 //!
 //! `RLHF_TEST_SIZES=small` shrinks all of them together, so that the tiny models of tests cross each one.
+//! `RLHF_TEST_SIZES=exhaustive` computes every response and every prompt, as a reference for the runs that save work.
 
 use std::sync::LazyLock;
 
 use rlhf_plan::estimate::memory;
+use rlhf_plan::micro_batch::Ceilings;
 
 /// Sizes of passes, chunks, pages and buckets.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +17,12 @@ pub struct Sizes {
     pub recompute_above: usize,
     /// Maximum tokens of a micro-batch without a gradient, even if memory allows more.
     pub scoring_tokens: usize,
+    /// The tokens to which a pass can grow, even if memory allows more.
+    pub ceilings: Ceilings,
+    /// Tokens of the blocks in which the prefixes of prompts are compared.
+    pub prefix_block: usize,
+    /// Whether to do without skipped responses, merged forward calls, shared prefixes of prompts and shared bases.
+    pub is_exhaustive: bool,
     /// Tokens of a prefill pass on a CPU: enough to use it fully, few enough for small activations.
     pub cpu_prefill_tokens: usize,
     /// Tokens of a prefill pass on a GPU, unless one prompt has more.
@@ -69,6 +77,9 @@ const REAL: Sizes = Sizes {
     training_tokens: usize::MAX,
     recompute_above: usize::MAX,
     scoring_tokens: usize::MAX,
+    ceilings: Ceilings::UNLIMITED,
+    prefix_block: rlhf_plan::prefixes::BLOCK,
+    is_exhaustive: false,
     cpu_prefill_tokens: memory::CPU_PREFILL_TOKENS,
     gpu_prefill_tokens: memory::GPU_PREFILL_TOKENS,
     gpu_chunk_tokens: rlhf_plan::kv_cache::GPU_CHUNK_TOKENS,
@@ -99,6 +110,9 @@ const SMALL: Sizes = Sizes {
     training_tokens: memory::SMALL_TRAINING_TOKENS,
     recompute_above: 20,
     scoring_tokens: memory::SMALL_SCORING_TOKENS,
+    ceilings: Ceilings::SMALL,
+    prefix_block: 3,
+    is_exhaustive: false,
     cpu_prefill_tokens: 16,
     gpu_prefill_tokens: 16,
     gpu_chunk_tokens: 7,
@@ -128,5 +142,6 @@ const SMALL: Sizes = Sizes {
 /// The sizes of this process.
 pub static SIZES: LazyLock<Sizes> = LazyLock::new(|| match std::env::var("RLHF_TEST_SIZES").as_deref() {
     Ok("small") => SMALL,
+    Ok("exhaustive") => Sizes { ceilings: Ceilings::NONE, is_exhaustive: true, ..REAL },
     _ => REAL,
 });

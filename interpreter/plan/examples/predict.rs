@@ -45,7 +45,7 @@ fn main() -> Outcome<()> {
                 graph: &graph,
                 shapes: &shapes,
                 dtype: Dtype::F32,
-                lengths: MeanLengths { prompt: prompt.parse()?, response: None },
+                lengths: MeanLengths { prompt: prompt.parse()?, response: None, prefix: 0 },
                 longest_rows: Default::default(),
                 recorded: &[],
                 rewards: &[],

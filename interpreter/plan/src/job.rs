@@ -21,6 +21,7 @@ use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
 use crate::logits::LogitsExchange;
 use crate::memory_sizes::ReducedSizes;
+use crate::micro_batch::Ceilings;
 use crate::placement::Placement;
 
 /// The kind of device that ranks compute on.
@@ -74,10 +75,13 @@ pub struct Job {
     /// use the minimum over all jobs.
     #[serde(default)]
     pub recompute_above: Option<usize>,
+    /// The tokens to which a pass can grow. Ranks use the minimum over all jobs.
+    #[serde(default)]
+    pub ceilings: Ceilings,
     /// Capacity of the KV cache of each `generate` call, by node; unlimited if absent. Ranks use the minimum over all jobs.
     #[serde(default)]
     pub kv_caches: BTreeMap<u32, CacheBudget>,
-    /// Replacements for the three sizes above, on GPUs with less free memory than was planned.
+    /// Replacements for the sizes above, on GPUs with less free memory than was planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reduced_sizes: Option<ReducedSizes>,
     /// The exchange of logits whose buffers these sizes leave room for.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::kv_cache::CacheBudget;
+use crate::micro_batch::Ceilings;
 
 /// The shortfall in bytes that the planned sizes tolerate.
 pub(crate) const TOLERATED: u64 = 128 << 20;
@@ -22,6 +23,9 @@ pub struct MemorySizes {
     pub scoring_tokens: usize,
     /// Tokens above which a training pass recomputes its activations.
     pub recompute_above: usize,
+    /// The tokens to which a pass can grow.
+    #[serde(default)]
+    pub ceilings: Ceilings,
     /// The KV cache of each `generate` call, by node.
     pub kv_caches: BTreeMap<u32, CacheBudget>,
 }

@@ -5,13 +5,27 @@
 //!
 //! A *group* is the responses to one prompt. A *share* is the part of a batch that one replica computes; under context
 //! parallelism, `cp` replicas compute a share together.
+//!
+//! A pass is measured in *distinct* tokens: a prompt counts once, and so does a prefix of several prompts. A cut between two
+//! passes *repeats* what they have in common. Where that is much, a pass *grows* beyond its budget instead, up to a *ceiling*.
+
+use std::collections::HashMap;
+
+use serde::{Deserialize, Serialize};
 
 use crate::coupling::Coupling;
 use crate::layout::Layout;
 use crate::partition::{self, Unit};
+use crate::prefixes::{self, SharedPrefix};
 
 /// Micro-batches per pipeline stage: enough that most stages are busy at a time.
 const PER_STAGE: usize = 2;
+
+/// New tokens that a pass needs for each token that the cut after it repeats. So at most 1.25 times the distinct tokens are
+/// computed.
+pub const NEW_PER_REPEATED: usize = 4;
+/// The lower ratio that is accepted if a larger pass would have to recompute its activations, which costs a third more.
+const NEW_PER_REPEATED_TO_KEEP: usize = 2;
 
 /// Token counts of `prompts() × group()` responses; response `r` answers prompt `r / group()`.
 pub trait Lengths {
@@ -27,6 +41,26 @@ pub trait Lengths {
     /// Tokens of a response.
     fn response(&self, response: usize) -> usize;
 
+    /// The prefixes that a prompt shares with others, the shortest first.
+    fn prefixes(&self, _prompt: usize) -> &[SharedPrefix] {
+        &[]
+    }
+
+    /// Whether a response is in no pass, since nothing reads its outputs.
+    fn is_skipped(&self, _response: usize) -> bool {
+        false
+    }
+
+    /// Tokens that two different prompts have in common.
+    fn shared(&self, a: usize, b: usize) -> usize {
+        prefixes::common(self.prefixes(a), self.prefixes(b)).min(self.prompt(a)).min(self.prompt(b))
+    }
+
+    /// Tokens that all prompts have in common; 0 for a single one.
+    fn shared_by_all(&self) -> usize {
+        (1..self.prompts()).map(|prompt| self.shared(0, prompt)).min().unwrap_or(0)
+    }
+
     /// Tokens of a prompt and all its responses.
     fn row(&self, prompt: usize) -> usize {
         let responses = prompt * self.group()..(prompt + 1) * self.group();
@@ -39,11 +73,48 @@ pub trait Lengths {
     }
 }
 
+/// The tokens per rank to which memory lets a pass grow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Ceilings {
+    /// In training, with the activations that the layout keeps.
+    pub kept: usize,
+    /// In training, with recomputed activations.
+    pub recomputed: usize,
+    /// Without a gradient.
+    pub scoring: usize,
+}
+
+impl Ceilings {
+    /// No pass grows.
+    pub const NONE: Ceilings = Ceilings { kept: 0, recomputed: 0, scoring: 0 };
+    pub const UNLIMITED: Ceilings = Ceilings { kept: 1 << 30, recomputed: 1 << 30, scoring: 1 << 30 };
+    /// The ceilings with the runtime's sizes for tests.
+    pub const SMALL: Ceilings = Ceilings { kept: 28, recomputed: 40, scoring: 28 };
+
+    pub fn min(self, other: Ceilings) -> Ceilings {
+        Ceilings {
+            kept: self.kept.min(other.kept),
+            recomputed: self.recomputed.min(other.recomputed),
+            scoring: self.scoring.min(other.scoring),
+        }
+    }
+}
+
+impl Default for Ceilings {
+    /// The ceilings of a stored run that has none.
+    fn default() -> Ceilings {
+        Ceilings::NONE
+    }
+}
+
 /// The size limit of a micro-batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Budget {
-    /// Tokens at most, unless a single response with its prompt has more.
+    /// Distinct tokens at most, unless the pass grows, or a single response with its prompt has more.
     pub tokens: usize,
+    /// The tokens to which a pass can grow at no cost per token, and at all.
+    pub free_ceiling: usize,
+    pub ceiling: usize,
     /// The call's `micro`: this many prompts with the replica's responses to them, whatever their tokens.
     pub prompts: Option<usize>,
     /// Whether groups stay whole. The MoE balance loss counts each prompt once, so it needs that.
@@ -55,7 +126,7 @@ pub struct Budget {
 impl Budget {
     /// A limit of tokens alone.
     pub fn tokens(tokens: usize) -> Budget {
-        Budget { tokens, prompts: None, whole_groups: false, assigned: Unit::Response }
+        Budget { tokens, free_ceiling: 0, ceiling: 0, prompts: None, whole_groups: false, assigned: Unit::Response }
     }
 
     /// The limit of a call with this layout, each of whose context-parallel ranks computes `tokens` at most.
@@ -64,8 +135,10 @@ impl Budget {
     }
 
     /// The limit of an update. A loss that couples the responses of a row needs a second pass if they are on several replicas.
-    pub fn of_training(layout: &Layout, tokens: usize, coupling: Coupling) -> Budget {
+    pub fn of_training(layout: &Layout, tokens: usize, ceilings: Ceilings, coupling: Coupling) -> Budget {
         Budget {
+            free_ceiling: ceilings.kept.saturating_mul(layout.cp),
+            ceiling: ceilings.recomputed.saturating_mul(layout.cp),
             assigned: if coupling == Coupling::Row { Unit::Group } else { Unit::Response },
             ..Budget::of(layout, tokens)
         }
@@ -75,8 +148,15 @@ impl Budget {
     ///
     /// A group that is split computes its prompt again in every pass. Such passes need little memory per token, so the
     /// limit is raised to hold the longest prompt and `min(longest_prompt, tokens)` response tokens.
-    pub fn of_scoring(layout: &Layout, tokens: usize, longest_prompt: usize) -> Budget {
-        Budget::of(layout, tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens))))
+    pub fn of_scoring(layout: &Layout, tokens: usize, ceilings: Ceilings, longest_prompt: usize) -> Budget {
+        let tokens = tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens)));
+        let ceiling = ceilings.scoring.saturating_mul(layout.cp);
+        Budget { free_ceiling: ceiling, ceiling, ..Budget::of(layout, tokens) }
+    }
+
+    /// Whether a pass may grow so as not to repeat these tokens. Passes are half full on average, so fewer never cost much.
+    pub fn grows_for(&self, repeated: usize) -> bool {
+        repeated.saturating_mul(2 * NEW_PER_REPEATED + 1) > self.tokens
     }
 
     /// The smallest part of a batch that is assigned to a replica.
@@ -128,7 +208,7 @@ impl Schedule {
         budget: Budget,
     ) -> Vec<Schedule> {
         let mut responses = vec![vec![]; layout.batch_shards()];
-        for (response, share) in shares.iter().enumerate() {
+        for (response, share) in shares.iter().enumerate().filter(|(r, _)| !lengths.is_skipped(*r)) {
             responses[*share].push(response);
         }
 
@@ -157,51 +237,137 @@ pub fn tokens(lengths: &impl Lengths, responses: &[usize]) -> usize {
     prompts.sum::<usize>() + responses.iter().map(|r| lengths.response(*r)).sum::<usize>()
 }
 
-/// The micro-batches of a replica with these ascending `responses` and `stages` pipeline stages. Each has consecutive prompts with
-/// all the replica's responses to them, or some responses of a prompt that exceeds the budget alone.
+/// The tokens of a pass over ascending responses, with each prompt and each shared prefix once.
+pub fn distinct_tokens(lengths: &impl Lengths, responses: &[usize]) -> usize {
+    branches(lengths, responses).iter().map(|branch| branch.tokens).sum()
+}
+
+/// A prompt with some of its responses, in a list that has prompts with a common prefix side by side.
+pub(crate) struct PromptBranch<'r> {
+    pub prompt: usize,
+    pub responses: &'r [usize],
+    /// Tokens that it shares with the prompt before it.
+    pub shared: usize,
+    /// Tokens of the rest of the prompt, and of the responses.
+    pub tokens: usize,
+}
+
+/// Ascending responses by prompt, depth first in the tree of their prefixes. Siblings keep the order of the batch.
+pub(crate) fn branches<'r>(lengths: &impl Lengths, responses: &'r [usize]) -> Vec<PromptBranch<'r>> {
+    let group = lengths.group();
+    let mut branches = Vec::from_iter(by_prompt(responses, group).map(|responses| {
+        let prompt = responses[0] / group;
+        let tokens = lengths.prompt(prompt) + responses.iter().map(|r| lengths.response(*r)).sum::<usize>();
+        PromptBranch { prompt, responses, shared: 0, tokens }
+    }));
+    if branches.iter().all(|branch| lengths.prefixes(branch.prompt).is_empty()) {
+        return branches;
+    }
+
+    if branches.iter().any(|branch| lengths.prefixes(branch.prompt) != lengths.prefixes(branches[0].prompt)) {
+        let mut first_with = HashMap::new();
+        for branch in branches.iter().rev() {
+            first_with.extend(lengths.prefixes(branch.prompt).iter().map(|prefix| (prefix, branch.prompt)));
+        }
+        branches.sort_by_cached_key(|branch| {
+            let ancestors = lengths.prefixes(branch.prompt).iter().map(|prefix| first_with[prefix]);
+            Vec::from_iter(ancestors.chain([branch.prompt]))
+        });
+    }
+
+    for index in 1..branches.len() {
+        let shared = lengths.shared(branches[index - 1].prompt, branches[index].prompt);
+        branches[index].shared = shared;
+        branches[index].tokens -= shared;
+    }
+    branches
+}
+
+/// The micro-batches of a replica with these ascending `responses` and `stages` pipeline stages.
 pub fn split(lengths: &impl Lengths, responses: &[usize], budget: Budget, stages: usize) -> Vec<Vec<usize>> {
-    let parts: Vec<&[usize]> = by_prompt(responses, lengths.group()).collect();
     if let Some(prompts) = budget.prompts {
+        let parts = Vec::from_iter(by_prompt(responses, lengths.group()));
         return parts.chunks(prompts.max(1)).map(<[_]>::concat).collect();
     }
 
-    let limit = match stages {
-        1 => budget.tokens,
-        _ => budget.tokens.min(tokens(lengths, responses).div_ceil(PER_STAGE * stages)),
-    };
-    let size = |part: &&[usize]| tokens(lengths, part);
+    let branches = branches(lengths, responses);
+    let total: usize = branches.iter().map(|branch| branch.tokens).sum();
+    let limit = if stages == 1 { budget.tokens } else { budget.tokens.min(total.div_ceil(PER_STAGE * stages)) };
 
     let mut passes = vec![];
-    for run in runs(&parts, limit, size) {
-        match run {
-            // One prompt with its responses exceeds the limit. Split the responses; each pass repeats the prompt.
-            [part] if !budget.whole_groups && size(part) > limit => {
-                let capacity = limit.saturating_sub(lengths.prompt(part[0] / lengths.group()));
-                passes.extend(runs(part, capacity, |r| lengths.response(*r)).map(<[_]>::to_vec));
+    let mut open = OpenPass { budget, limit, responses: vec![], tokens: 0, repeated: 0 };
+    for branch in branches {
+        if open.ends_before(branch.tokens, branch.shared) {
+            passes.push(open.cut(branch.shared));
+        }
+
+        // A loss that couples a group would need a second forward pass over the whole minibatch if the group were cut.
+        let is_coupled = budget.assigned == Unit::Group;
+        let room = if is_coupled { budget.tokens.max(budget.ceiling) } else { limit };
+        if budget.whole_groups || open.tokens + branch.tokens <= room {
+            open.add(branch.responses, branch.tokens);
+            continue;
+        }
+
+        let prompt = lengths.prompt(branch.prompt);
+        open.add(&branch.responses[..1], prompt - branch.shared + lengths.response(branch.responses[0]));
+        for &response in &branch.responses[1..] {
+            if open.ends_before(lengths.response(response), prompt) {
+                passes.push(open.cut(prompt));
             }
-            _ => passes.push(run.concat()),
+            open.add(&[response], lengths.response(response));
         }
     }
+    passes.extend((!open.responses.is_empty()).then(|| open.cut(0)));
     passes
 }
 
-/// Divides items into the longest runs whose sizes fit in `capacity`; a run has at least one item.
-fn runs<T>(mut items: &[T], capacity: usize, size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
-    std::iter::from_fn(move || {
-        let mut used = size(items.first()?);
-        let fits = |item: &&T| {
-            used = used.saturating_add(size(item));
-            used <= capacity
-        };
-        let run;
-        (run, items) = items.split_at(1 + items[1..].iter().take_while(fits).count());
-        Some(run)
-    })
+/// The pass that [`split`] is filling.
+struct OpenPass {
+    budget: Budget,
+    /// The budget's tokens, or fewer to fill a pipeline.
+    limit: usize,
+    responses: Vec<usize>,
+    tokens: usize,
+    /// The tokens that the pass before it has computed too.
+    repeated: usize,
+}
+
+impl OpenPass {
+    fn add(&mut self, responses: &[usize], tokens: usize) {
+        self.responses.extend(responses);
+        self.tokens += tokens;
+    }
+
+    /// Whether to cut before `more` tokens, which makes the next pass compute `repeated` tokens again.
+    fn ends_before(&self, more: usize, repeated: usize) -> bool {
+        let budget = &self.budget;
+        let grown = self.tokens + more;
+        if self.responses.is_empty() || grown <= self.limit {
+            return false;
+        }
+        if grown > budget.tokens && (grown > budget.ceiling || !budget.grows_for(repeated)) {
+            return true;
+        }
+
+        let would_recompute = (self.tokens..grown).contains(&budget.free_ceiling.max(budget.tokens));
+        let ratio = if would_recompute { NEW_PER_REPEATED_TO_KEEP } else { NEW_PER_REPEATED };
+        self.tokens - self.repeated >= ratio * repeated
+    }
+
+    /// Returns the responses, ascending, and begins the next pass.
+    fn cut(&mut self, repeated: usize) -> Vec<usize> {
+        self.tokens = repeated;
+        self.repeated = repeated;
+        self.responses.sort_unstable();
+        std::mem::take(&mut self.responses)
+    }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::estimate::lengths::RolloutLengths;
     use proptest::prelude::*;
 
     /// Prompt lengths, and response lengths by prompt.
@@ -265,6 +431,42 @@ pub(crate) mod tests {
         assert_eq!(sizes(&rows, three, 1), [3, 3, 2]);
     }
 
+    /// Rows that have one of several system prompts, in turn.
+    fn after_systems(systems: usize, system: u32, prompts: &[u32], responses: Vec<u32>) -> RolloutLengths {
+        let prefix = |prompt| vec![SharedPrefix { first: (prompt % systems) as u32, tokens: system }];
+        RolloutLengths {
+            prompts: prompts.iter().map(|own| system + own).collect(),
+            prefixes: (0..prompts.len()).map(prefix).collect(),
+            responses,
+            ..RolloutLengths::default()
+        }
+    }
+
+    fn growing(tokens: usize, kept: usize, recomputed: usize, coupling: Coupling) -> Budget {
+        Budget::of_training(&Layout::default(), tokens, Ceilings { kept, recomputed, scoring: 0 }, coupling)
+    }
+
+    #[test]
+    fn split_brings_prompts_with_a_common_prefix_together() {
+        let rows = after_systems(2, 100, &[5; 6], vec![5; 6]);
+        assert_eq!(split(&rows, &[0, 1, 2, 3, 4, 5], Budget::tokens(130), 1), [[0, 2, 4], [1, 3, 5]]);
+    }
+
+    #[test]
+    fn split_recomputes_activations_only_if_that_saves_work() {
+        let budget = growing(4000, 4000, 9000, Coupling::Response);
+        assert_eq!(sizes(&Table(vec![(1100, vec![700; 8])]), budget, 1), [4, 4]);
+        assert_eq!(sizes(&Table(vec![(3000, vec![700; 8])]), budget, 1), [8]);
+        assert_eq!(sizes(&Table(vec![(6000, vec![700; 8])]), budget, 1), [4, 4]);
+    }
+
+    #[test]
+    fn split_keeps_a_coupled_pair_whole_up_to_the_ceiling() {
+        let rows = Table(vec![(1, vec![60, 60]), (1, vec![9, 9])]);
+        assert_eq!(sizes(&rows, growing(100, 100, 121, Coupling::Row), 1), [2, 2]);
+        assert_eq!(sizes(&rows, growing(100, 100, 120, Coupling::Row), 1), [1, 3]);
+    }
+
     fn uneven() -> impl Strategy<Value = Table> {
         let length = || prop_oneof![Just(0usize), 1usize..5, 20usize..60];
         let rows = move |group| prop::collection::vec((1usize..9, prop::collection::vec(length(), group)), 0..9);
@@ -273,6 +475,27 @@ pub(crate) mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn split_repeats_at_most_a_quarter_unless_the_ceiling_forbids(
+            system in prop_oneof![0u32..600, 256u32..16385], own in prop_oneof![1u32..600, 256u32..16385],
+            responses in (3u32..13).prop_flat_map(|bits| prop::collection::vec(1u32..1 << bits, 96)),
+            group in prop_oneof![Just(1), Just(8), Just(32)], systems in 1usize..4, bits in 11..16, stages in 1usize..4,
+        ) {
+            let prompts = 96 / group;
+            let distinct = systems as u32 * system + prompts as u32 * own + responses.iter().sum::<u32>();
+            let rows = after_systems(systems, system, &vec![own; prompts], responses);
+            let passes_within = |ceiling| {
+                let budget = growing(1 << bits, ceiling, ceiling, Coupling::Response);
+                split(&rows, &Vec::from_iter(0..96), budget, stages)
+            };
+
+            let computed: usize = passes_within(usize::MAX).iter().map(|pass| distinct_tokens(&rows, pass)).sum();
+            prop_assert!((1.0..=1.25).contains(&(computed as f64 / f64::from(distinct))), "{computed}, {distinct}");
+            for pass in passes_within(2 << bits) {
+                prop_assert!(distinct_tokens(&rows, &pass) <= 2 << bits || pass.len() == 1);
+            }
+        }
 
         #[test]
         fn schedule_has_every_nonempty_response_once_within_the_budget(

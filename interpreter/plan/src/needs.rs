@@ -9,6 +9,8 @@ use rlhf_graph::{
     AxisId, Edge, Elem, ExprRef, ForwardOutput, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId,
 };
 
+use crate::merged_calls;
+
 /// The dependencies of a graph's nodes, by node.
 #[derive(Debug)]
 pub struct Needs {
@@ -47,7 +49,9 @@ impl Needs {
                 lengths.extend(producers.read(*prompt));
             }
 
-            let data_edges = graph.dag.inputs(id).filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
+            let edges =
+                [id].into_iter().chain(merged_calls::followers(graph, id)).flat_map(|call| graph.dag.inputs(call));
+            let data_edges = edges.filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
             let mut inputs: BTreeSet<NodeId> = data_edges.map(|(from, _)| from).collect();
             for root in node.kind.exprs() {
                 inputs.extend(producers.read(root));

@@ -25,7 +25,7 @@ const GAIN_PERCENT: usize = 2;
 const DECODED_PER_PREFILLED: usize = 4;
 
 /// The smallest part of a batch that goes to a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Unit {
     /// One response.
     Response,
@@ -33,13 +33,15 @@ pub enum Unit {
     Group,
 }
 
-/// Assigns each response to one of `shares` batch shards, keeping the largest token count low. Prompts are counted too.
+/// Assigns each response to one of `shares` batch shards, keeping the largest token count low. Prompts are counted too,
+/// without the prefix of all, which every share computes.
 pub fn partition(lengths: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
     if shares == 1 {
         return vec![0; lengths.prompts() * lengths.group()];
     }
 
-    let mut groups = Vec::from_iter((0..lengths.prompts()).map(|p| (Reverse(lengths.row(p)), p)));
+    let common = lengths.shared_by_all();
+    let mut groups = Vec::from_iter((0..lengths.prompts()).map(|p| (Reverse(lengths.row(p) - common), p)));
     groups.sort_unstable();
     let mean = groups.iter().map(|(size, _)| size.0).sum::<usize>() / shares;
     let is_improvement = |new: usize, old: usize| new * (100 + GAIN_PERCENT) < old * 100;
@@ -73,6 +75,7 @@ impl Partition {
     /// Assigns the `groups`, which are sorted by size: whole while a share stays within `whole_limit` tokens, then response by response.
     fn new(lengths: &impl Lengths, groups: &[(Reverse<usize>, usize)], shares: usize, whole_limit: usize) -> Partition {
         let group = lengths.group();
+        let common = lengths.shared_by_all();
         let mut partition = Partition {
             shares: vec![0; lengths.prompts() * group],
             loads: vec![0; shares],
@@ -94,7 +97,7 @@ impl Partition {
         // The shares that already compute each prompt, and so take another response to it without the prompt's tokens.
         let mut with_prompt: Vec<Vec<usize>> = vec![vec![]; lengths.prompts()];
         for (Reverse(size), response) in unassigned {
-            let prompt = lengths.prompt(response / group);
+            let prompt = lengths.prompt(response / group) - common;
             let holders = &mut with_prompt[response / group];
             let (load, share) = partition.lightest();
             match holders.iter().map(|share| (partition.loads[*share], *share)).min() {

@@ -243,6 +243,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         pass_tokens: rlhf_plan::job::pass_tokens(),
         plan_origin: None,
         recompute_above: None,
+        ceilings: Default::default(),
         reduced_sizes: None,
         scoring_tokens: None,
         kv_caches: Default::default(),

@@ -40,6 +40,7 @@ impl DataProfile {
             lengths: MeanLengths {
                 prompt: prompt.map(f64::from).or_else(measured).unwrap_or(DEFAULT_PROMPT_TOKENS),
                 response: None,
+                prefix: prompt.map_or_else(|| rlhf_check::common_prefix_tokens(graph, folder), |_| 0),
             },
             recorded: vec![],
             rewards: rlhf_check::reward_seconds(graph, folder, scripts),
@@ -76,8 +77,11 @@ impl DataProfile {
 
     /// The profile with the lengths that a run has recorded in place of the data's.
     pub(super) fn with_recorded(&self, recorded: KnownLengths) -> DataProfile {
-        let lengths =
-            MeanLengths { prompt: recorded.prompt.unwrap_or(self.lengths.prompt), response: recorded.response };
+        let lengths = MeanLengths {
+            prompt: recorded.prompt.unwrap_or(self.lengths.prompt),
+            response: recorded.response,
+            ..self.lengths
+        };
         DataProfile { lengths, recorded: recorded.rollouts, ..self.clone() }
     }
 

@@ -51,7 +51,7 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
         // Digests do not depend on the device.
         dtype: Dtype::F32,
         // Sequence lengths depend on the data, not on the program.
-        lengths: MeanLengths { prompt: 1.0, response: None },
+        lengths: MeanLengths { prompt: 1.0, response: None, prefix: 0 },
         longest_rows: Default::default(),
         recorded: &[],
         rewards: &[],

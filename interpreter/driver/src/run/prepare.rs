@@ -239,6 +239,7 @@ fn assemble_job(
         counted: sizing.counted,
         pass_tokens: sizing.pass_tokens,
         scoring_tokens: Some(sizing.scoring_tokens),
+        ceilings: sizing.ceilings,
         recompute_above: sizing.recompute_above,
         kv_caches: sizing.occupancy.caches,
         logits_exchange: sizing.occupancy.logits,

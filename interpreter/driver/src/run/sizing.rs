@@ -6,6 +6,7 @@ use rlhf_plan::estimate::simulate::{Calls, Occupancy};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::memory_sizes::ReducedSizes;
+use rlhf_plan::micro_batch::Ceilings;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -25,6 +26,7 @@ pub(super) struct Sizing {
     /// Tokens of a forward pass without gradients.
     pub scoring_tokens: usize,
     pub recompute_above: Option<usize>,
+    pub ceilings: Ceilings,
     pub reduced_sizes: Option<ReducedSizes>,
     /// Bytes of host memory into which a rank may copy its tensors, so that training continues while a save is written.
     pub snapshot_memory: u64,
@@ -61,9 +63,9 @@ pub(super) fn choose(
         None => resumed_on_same_meshes
             .map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),
     };
-    let pass_tokens = match resumed_on_same_meshes {
-        Some(earlier) if device == DeviceType::Cpu => earlier.job.pass_tokens,
-        _ => calls.pass_tokens(placement, free.unwrap_or(0)),
+    let (pass_tokens, ceilings) = match resumed_on_same_meshes {
+        Some(earlier) if device == DeviceType::Cpu => (earlier.job.pass_tokens, earlier.job.ceilings),
+        _ => (calls.pass_tokens(placement, free.unwrap_or(0)), calls.ceilings(placement, free.unwrap_or(0))),
     };
     let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
 
@@ -71,6 +73,7 @@ pub(super) fn choose(
     let mut costs = calls.costs;
     costs.workload.limits.scoring = scoring_tokens as f64;
     costs.workload.limits.training = pass_tokens as f64;
+    costs.workload.limits.ceilings = ceilings;
     let calls = Calls::new(costs);
     let occupancy = calls.memory_of(placement);
     let forecast =
@@ -83,6 +86,7 @@ pub(super) fn choose(
         threads,
         pass_tokens,
         scoring_tokens,
+        ceilings,
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         reduced_sizes: may_shrink.then(|| ReducedSizes::new(&calls, placement, &occupancy)),
         snapshot_memory: match options.only_rank {

@@ -123,7 +123,7 @@ pub fn with_costs<T>(
         graph: &graph,
         shapes: &shapes,
         dtype: cluster.device.default_dtype(),
-        lengths: MeanLengths { prompt: mean.prompt.ceil(), response: Some(mean.response) },
+        lengths: MeanLengths { prompt: mean.prompt.ceil(), response: Some(mean.response), prefix: 0 },
         longest_rows,
         recorded: &lengths.rollouts,
         rewards: &rewards,

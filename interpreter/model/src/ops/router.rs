@@ -92,6 +92,24 @@ pub(crate) fn sigmoid(x: f32) -> f32 {
     1.0 / (1.0 + (-x).exp())
 }
 
+/// How often each token of a pass counts in [`RouterStats`].
+#[derive(Debug)]
+pub(crate) struct Multiplicity {
+    /// i64 `[tokens, 1]`.
+    weights: Tensor,
+    total: i64,
+}
+
+impl Multiplicity {
+    /// `None` if every token counts once.
+    pub(crate) fn of(counts: &[i64], device: Device) -> Option<Multiplicity> {
+        counts.iter().any(|count| *count != 1).then(|| Multiplicity {
+            weights: Tensor::from_slice(counts).view([-1, 1]).to_device(device),
+            total: counts.iter().sum(),
+        })
+    }
+}
+
 /// Statistics of routing over the layers of some passes, for the load-balancing loss and the drift. They accumulate on
 /// the passes' device.
 #[derive(Debug, Default)]
@@ -113,23 +131,24 @@ impl Clone for RouterStats {
 }
 
 impl RouterStats {
-    /// Counts one layer of one pass, or only its `counted` tokens. Sigmoid scores count as fractions of their sum, as in
+    /// Counts one layer of one pass. Sigmoid scores count as fractions of their sum, as in
     /// DeepSeek-V3 (2024, arXiv:2412.19437, eq. 19).
-    pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, counted: Option<&Tensor>) {
-        let counted_rows =
-            |tensor: &Tensor| counted.map_or(tensor.shallow_clone(), |rows| tensor.index_select(0, rows));
-        let mut probabilities = counted_rows(&routes.scores);
+    pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, multiplicity: Option<&Multiplicity>) {
+        let mut probabilities = routes.scores.shallow_clone();
         if rule.scoring != Scoring::Softmax {
             probabilities = &probabilities / row_sums(&probabilities);
         }
 
         // `bincount` would synchronise with the host.
         let mut selected = probabilities.zeros_like();
-        let _ = selected.scatter_value_(1, &counted_rows(&routes.experts), 1.0);
-        let stacked = Tensor::stack(&[&selected, &probabilities], 0);
+        let _ = selected.scatter_value_(1, &routes.experts, 1.0);
+        let mut stacked = Tensor::stack(&[&selected, &probabilities], 0);
+        if let Some(multiplicity) = multiplicity {
+            stacked *= &multiplicity.weights;
+        }
         self.merge(&RouterStats {
             sums: Some(stacked.sum_dim_intlist(1, false, Kind::Double)),
-            rows: probabilities.size()[0] as f64,
+            rows: multiplicity.map_or(probabilities.size()[0], |multiplicity| multiplicity.total) as f64,
             differences: vec![],
         });
     }

@@ -9,8 +9,7 @@
 //! A multi-turn response can have several *threads*: the first continues the prompt, and each later one is a sequence
 //! of its own, which often repeats the beginning of the prompt.
 
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use rlhf_image::tokens::{ImageToken, SequenceImages, is_image};
 use rlhf_kernels::tree_attention::Branch;
@@ -18,6 +17,7 @@ use tch::{Device, Tensor};
 
 use crate::batch::{TokenBatch, last_thread, threads};
 use crate::passes::token_shard::TokenShard;
+use crate::sizes::SIZES;
 
 /// The prefixes that packed sequences share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +29,15 @@ pub enum PrefixSharing {
     Prefixes,
     /// As `Prompts`, and the later threads of an episode share what they repeat of its prompt.
     Threads,
+    /// As `Threads`, and prompts share their long prefixes. A branch ends wherever another continues from it.
+    PromptPrefixes,
+}
+
+impl PrefixSharing {
+    /// Whether different prompts share at least the whole [blocks](rlhf_plan::prefixes) that they have in common.
+    pub fn spans_prompts(self) -> bool {
+        matches!(self, PrefixSharing::Prefixes | PrefixSharing::PromptPrefixes)
+    }
 }
 
 /// A packed batch.
@@ -55,12 +64,11 @@ pub struct Packed {
     pub distinct: Tensor,
     /// For each response token, its index in `distinct`, `[tokens]`.
     pub distinct_index: Tensor,
-    /// The packed tokens of each prompt, except under [`PrefixSharing::Prefixes`].
-    pub prompts: Vec<Range<usize>>,
-    /// For each packed token, whether it is a second copy of a prompt's token, which the MoE load-balancing loss skips.
-    /// Copies arise when a group is split over micro-batches, and when a thread repeats the prompt without sharing it.
-    /// Empty if there are none.
-    pub repeated: Vec<bool>,
+    /// The packed tokens of each prompt.
+    pub prompts: Vec<Vec<usize>>,
+    /// How often each packed token counts in an MoE's statistics, which have each prompt once. A shared prefix counts for each
+    /// of its prompts. A second copy of a prompt, in another micro-batch or in a thread, does not count.
+    pub multiplicity: Vec<i64>,
     /// The routing record of each packed token, empty where it has none. The list may end early.
     pub routing: Vec<Vec<i64>>,
     /// Set if these are one rank's tokens of a larger batch, under context parallelism.
@@ -99,7 +107,7 @@ impl Packed {
             distinct: Tensor::from_slice(&distinct),
             distinct_index: Tensor::from_slice(&distinct_index),
             prompts: vec![],
-            repeated: vec![],
+            multiplicity: vec![1; ids.len()],
             routing: vec![],
             shard: None,
         }
@@ -114,7 +122,7 @@ impl Packed {
                 let end = *end.get_or_insert_with(|| packing.prompt(prompt));
                 packing.response(end, (rows, response), 1);
             }
-            packing.prompts.resize(prompt_index + 1, 0..0);
+            packing.prompts.resize(prompt_index + 1, vec![]);
         }
         packing.finish()
     }
@@ -139,11 +147,10 @@ impl Packed {
         packing.finish()
     }
 
-    /// Marks the tokens of the prompts that are `repeated`.
+    /// Leaves the prompts that are `repeated` out of [`Packed::multiplicity`].
     pub fn repeating(mut self, repeated: &[bool]) -> Packed {
         for (tokens, _) in self.prompts.iter().zip(repeated).filter(|(_, is_repeated)| **is_repeated) {
-            self.repeated.resize(self.positions.len(), false);
-            self.repeated[tokens.clone()].fill(true);
+            tokens.iter().for_each(|token| self.multiplicity[*token] -= 1);
         }
         self
     }
@@ -182,8 +189,12 @@ struct Packing {
     targets: Vec<i64>,
     last: Vec<i64>,
     branches: Vec<Branch>,
-    prompts: Vec<Range<usize>>,
-    repeated: Vec<bool>,
+    prompts: Vec<Vec<usize>>,
+    /// The index of each distinct prompt, under [`PrefixSharing::PromptPrefixes`].
+    sorted_prompts: BTreeMap<Vec<u32>, usize>,
+    /// The packed tokens from which a branch continues.
+    forks: BTreeSet<usize>,
+    multiplicity: Vec<i64>,
     routing: Vec<Vec<i64>>,
     sharing: PrefixSharing,
     /// The edges of the prefix tree: the packed index of a token id after a packed token, or at the start.
@@ -194,9 +205,35 @@ impl Packing {
     /// Adds a prompt; returns the index of its last token.
     fn prompt(&mut self, ids: &[u32]) -> usize {
         let start = self.ids.len();
-        let last = self.insert(None, ids, 0)[ids.len() - 1];
-        self.prompts.push(start..self.ids.len());
+        let mut tokens = vec![];
+        if self.sharing == PrefixSharing::PromptPrefixes {
+            tokens = self.shared_prefix(ids);
+            self.sorted_prompts.insert(ids.to_vec(), self.prompts.len());
+        }
+        tokens.extend(self.insert(tokens.last().copied(), ids, tokens.len()));
+
+        tokens.iter().take_while(|token| **token < start).for_each(|token| self.multiplicity[*token] += 1);
+        let last = tokens[ids.len() - 1];
+        self.prompts.push(tokens);
         last
+    }
+
+    /// The packed tokens that a new prompt takes from earlier ones.
+    fn shared_prefix(&self, ids: &[u32]) -> Vec<usize> {
+        let images = image_tokens(ids);
+        let common = |(other, prompt): (&Vec<u32>, &usize)| {
+            let tokens = &self.prompts[*prompt];
+            let is_equal = |at: &usize| other[*at] == ids[*at] && self.images.get(&tokens[*at]) == images.get(at);
+            &tokens[..(0..ids.len().min(other.len())).take_while(is_equal).count()]
+        };
+        let before = self.sorted_prompts.range(..ids.to_vec()).next_back();
+        let after = self.sorted_prompts.range(ids.to_vec()..).next();
+        let longest = before.into_iter().chain(after).map(common).max_by_key(|tokens| tokens.len()).unwrap_or_default();
+
+        // A few tokens are not worth a new fork, so one within the last block is preferred.
+        let whole_blocks = longest.len() / SIZES.prefix_block * SIZES.prefix_block;
+        let ends_at_fork = |len: &usize| *len == 0 || self.forks.contains(&longest[len - 1]);
+        longest[..(whole_blocks..=longest.len()).rfind(ends_at_fork).unwrap_or(longest.len())].to_vec()
     }
 
     /// Adds a response after the packed token `prompt`, and returns the index of its last packed token. The last `unread`
@@ -213,10 +250,9 @@ impl Packing {
             let inputs = Vec::from_iter(thread[..thread.len() - unread].iter().map(|(token, _)| *token));
             let is_first_thread = thread_ends.is_empty();
             let mut shared = if is_first_thread { vec![] } else { self.repeated_prompt(&thread, &inputs) };
-            // If threads cannot share the prompt's tokens, these are packed again and marked as repeated.
-            if self.sharing == PrefixSharing::Prompts && !shared.is_empty() {
-                self.repeated.resize(self.ids.len(), false);
-                self.repeated.extend(shared.drain(..).map(|_| true));
+            // If threads cannot share the prompt's tokens, these are packed again and do not count.
+            if self.sharing == PrefixSharing::Prompts {
+                self.multiplicity.extend(shared.drain(..).map(|_| 0));
             }
 
             let after = if is_first_thread { Some(prompt) } else { shared.last().copied() };
@@ -255,7 +291,7 @@ impl Packing {
             return vec![];
         }
 
-        let prompt = self.prompts.last().cloned().unwrap_or_default();
+        let prompt = self.prompts.last().into_iter().flatten().copied();
         let images = image_tokens(ids);
         let is_repeated = |(index, packed_index): &(usize, usize)| {
             thread.get(index + 1).is_some_and(|(_, sampled)| sampled.is_none())
@@ -303,20 +339,35 @@ impl Packing {
         }
 
         if !branch.tokens.is_empty() {
+            self.forks.extend(branch.before.last().map(|parent| parent.end - 1));
             self.branches.push(branch);
         }
+        self.multiplicity.resize(self.ids.len(), 1);
         indices
     }
 
+    /// Ends a branch at every fork, since a recurrent state is known only at the end of a branch.
+    fn split_at_forks(&mut self) {
+        for Branch { before, tokens } in std::mem::take(&mut self.branches) {
+            let mut start = tokens.start;
+            for end in self.forks.range(tokens.start..tokens.end - 1).map(|fork| fork + 1).chain([tokens.end]) {
+                let earlier = Some(tokens.start..start).filter(|earlier| !earlier.is_empty());
+                self.branches
+                    .push(Branch { before: before.iter().cloned().chain(earlier).collect(), tokens: start..end });
+                start = end;
+            }
+        }
+    }
+
     fn finish(mut self) -> Packed {
-        if !self.repeated.is_empty() {
-            self.repeated.resize(self.ids.len(), false);
+        if self.sharing == PrefixSharing::PromptPrefixes {
+            self.split_at_forks();
         }
         let inputs = (&self.ids[..], self.positions);
         Packed {
             prompts: self.prompts,
             images: self.images.into_iter().collect(),
-            repeated: self.repeated,
+            multiplicity: self.multiplicity,
             routing: self.routing,
             last: Tensor::from_slice(&self.last),
             ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
@@ -387,7 +438,18 @@ mod tests {
         }
 
         let unshared = Packed::rows(&rows, PrefixSharing::Prompts);
-        assert_eq!(unshared.repeated.iter().filter(|is_repeated| !**is_repeated).count(), 120);
+        assert_eq!(unshared.multiplicity.iter().sum::<i64>(), 120);
+    }
+
+    #[test]
+    fn packing_ends_a_branch_where_prompts_part() {
+        let prompt = |(system, rest): (u32, [u32; 2])| [vec![0], vec![system; 99], rest.to_vec()].concat().into();
+        let prompts = [(5, [1, 1]), (6, [1, 1]), (5, [2, 1]), (5, [2, 2]), (6, [2, 2])].map(prompt);
+        let packed = Packed::whole(&TokenBatch::unanswered(prompts.into()), PrefixSharing::PromptPrefixes);
+
+        let branches = packed.branches.iter().map(|branch| (branch.position(), branch.tokens.len()));
+        assert_eq!(Vec::from_iter(branches), [(0, 100), (100, 2), (0, 100), (100, 2), (100, 2), (100, 2), (100, 2)]);
+        assert_eq!(packed.repeating(&[true]).multiplicity.iter().sum::<i64>(), 4 * 102);
     }
 
     #[test]

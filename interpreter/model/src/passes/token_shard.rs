@@ -177,13 +177,13 @@ impl Partition {
         let chunks = self.chunks.iter().filter(|chunk| chunk.member == member);
         let mut tokens: Vec<usize> = chunks.flat_map(|chunk| chunk.tokens.clone()).collect();
         let mut branches = self.branches(&batch.branches, member);
-        let mut repeated = Vec::from_iter(tokens.iter().filter_map(|token| batch.repeated.get(*token).copied()));
+        let mut multiplicity = Vec::from_iter(tokens.iter().map(|token| batch.multiplicity[*token]));
         let routing = tokens.iter().map_while(|token| batch.routing.get(*token).cloned()).collect();
 
         let is_filler = tokens.is_empty();
         if is_filler {
             tokens = vec![0];
-            repeated = vec![true];
+            multiplicity = vec![0];
             branches.push(Branch { before: vec![], tokens: member * self.width..member * self.width + 1 });
         }
 
@@ -208,7 +208,7 @@ impl Partition {
         let tokens = ContextParallel { group: group.clone(), width: self.width as i64 };
         Packed {
             images,
-            repeated,
+            multiplicity,
             routing,
             shard: Some(TokenShard { tokens, is_filler }),
             ..Packed::new(inputs, branches, [&predicting, &targets])

@@ -97,7 +97,7 @@ impl Job {
             graph: &graph,
             shapes: &shapes,
             dtype: Dtype::Bf16,
-            lengths: MeanLengths { prompt: self.tokens[0] as f64, response: Some(self.tokens[1] as f64) },
+            lengths: MeanLengths { prompt: self.tokens[0] as f64, response: Some(self.tokens[1] as f64), prefix: 0 },
             longest_rows: Default::default(),
             recorded: &[],
             rewards: &[],

@@ -117,6 +117,13 @@ impl Costs<'_> {
                 if shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1) {
                     extra_forwards += 1.0;
                 }
+                // A pass that has grown beyond what memory can keep recomputes its activations.
+                let kept = limits.ceilings.kept.max(pass_tokens) as f64 * layout.cp as f64;
+                let recompute = layout.recompute
+                    || (layout.micro.is_none() && limits.ceilings.kept > 0 && passes.mean.tokens > kept);
+                let cost =
+                    CallCost { shard: Roofline { layout: Layout { recompute, ..layout }, ..cost.shard }, ..cost };
+
                 let offloaded = match layout.offload {
                     Some(Offload::Optimizer) => self.offloaded_step(model, &layout),
                     _ => 0.0,

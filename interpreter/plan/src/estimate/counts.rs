@@ -1,7 +1,7 @@
 //! The passes and the weight traffic that each rank is expected to count in one iteration.
 //!
-//! With the lengths of a run they equal its [`RankCounts`](crate::counts::RankCounts), unless minibatches are shuffled or rows are
-//! left out of a loss. Activations are not counted: a pass packs equal prefixes once, so their size depends on the tokens.
+//! With the lengths of a run they equal its [`RankCounts`](crate::counts::RankCounts), unless minibatches are shuffled or responses
+//! are skipped. Activations are not counted: a pass packs equal prefixes once, so their size depends on the tokens.
 //!
 //! A *share* is the part of a batch that one data-parallel replica computes. Replicas that communicate within a pass
 //! must run equally many passes, so one with fewer adds *fillers*: dummy passes of two tokens.
@@ -14,10 +14,11 @@ use serde::Serialize;
 use crate::coupling::Coupling;
 use crate::estimate::adapters::{AllReduce, RankAdapters};
 use crate::estimate::memory::{self, F32};
-use crate::estimate::rows::Pace;
-use crate::estimate::simulate::Calls;
+use crate::estimate::rows::{Pace, Rows};
+use crate::estimate::simulate::{Call, Calls};
 use crate::estimate::work::{Work, Workload};
 use crate::layout::{Coordinates, Layout, Mesh};
+use crate::merged_calls;
 use crate::micro_batch::{self, Lengths, Schedule};
 use crate::placement::Placement;
 
@@ -45,17 +46,22 @@ pub fn of(calls: &Calls, placement: &Placement, configs: &[Config]) -> Vec<Expec
     if !device.is_host() {
         workload.limits.scoring = calls.scoring_tokens(placement, device.memory) as f64;
     }
+    workload.limits.ceilings = calls.ceilings(placement, device.memory);
     let workload = &workload;
     let pass_tokens = calls.pass_tokens(placement, calls.costs.cluster.device.memory);
 
     let mut counts = vec![];
-    for (index, (call, mesh)) in calls.all().iter().zip(calls.meshes(placement)).enumerate() {
+    for (call, mesh) in calls.all().iter().zip(calls.meshes(placement)) {
         let (Some(model), Work::Score(..) | Work::Train(..)) = (call.model, call.work) else {
             continue;
         };
         let layout = workload.layout(model, &mesh.layout);
         let mesh = Mesh { layout, ..mesh };
-        let shares = shares(calls, workload, index, (model, &layout), pass_tokens);
+        let rows = match &merged_calls::computed_by(workload.graph, placement, call.node)[..] {
+            [] => Rows::default(),
+            [_, followers @ ..] => Rows::of(workload, call.node, followers, call.work),
+        };
+        let shares = shares(workload, call, &rows, (model, &layout), pass_tokens);
 
         for (pp, tp) in (0..layout.pp).flat_map(|pp| (0..layout.tp).map(move |tp| (pp, tp))) {
             let coords = Coordinates { dp: 0, tp, pp };
@@ -79,17 +85,15 @@ struct SharePasses {
     updates: u64,
 }
 
-/// Counts the passes of each share of the call at `index`, by building the micro-batch schedules that the runtime
+/// Counts the passes of each share of a call, by building the micro-batch schedules that the runtime
 /// would.
 fn shares(
-    calls: &Calls,
     workload: &Workload,
-    index: usize,
+    call: &Call,
+    rows: &Rows,
     (model, layout): (ModelId, &Layout),
     pass_tokens: usize,
 ) -> Vec<SharePasses> {
-    let call = &calls.all()[index];
-    let rows = calls.rows(index);
     let graph = workload.graph;
     let shape = &workload.shapes[model.0 as usize];
     let budget = rows.budget(workload, (call.work, model), layout, pass_tokens);

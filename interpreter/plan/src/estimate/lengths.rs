@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::estimate::work::{Batch, Workload};
 use crate::micro_batch::Lengths;
+use crate::prefixes::SharedPrefix;
 
 /// Standard deviations of the logarithm of a response's length, between prompts and within a group. With them 5 % of the
 /// responses are more than 2.6 times as long as the mean.
@@ -30,6 +31,9 @@ pub struct RolloutLengths {
     pub prompts: Vec<u32>,
     /// Tokens of each response, group after group.
     pub responses: Vec<u32>,
+    /// The prefixes that each prompt shares with others; empty if none does.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prefixes: Vec<Vec<SharedPrefix>>,
 }
 
 impl RolloutLengths {
@@ -40,6 +44,7 @@ impl RolloutLengths {
             name: name.into(),
             prompts: (0..rows.prompts()).map(|p| rows.prompt(p) as u32).collect(),
             responses: responses.map(|r| rows.response(r) as u32).collect(),
+            prefixes: vec![],
         }
     }
 
@@ -59,8 +64,14 @@ impl RolloutLengths {
         let group = (mean.group as usize).clamp(1, MAX_RESPONSES);
         let prompts = (mean.prompts as usize).clamp(1, MAX_RESPONSES / group);
 
-        let mut recorded = workload.recorded.iter();
-        let (prompts, responses) = match recorded.find(|r| r.name == *name && r.is_sound()) {
+        let recorded = workload.recorded.iter().find(|r| r.name == *name && r.is_sound());
+        let prefixes = match (recorded, workload.lengths.prefix) {
+            (Some(run), _) => run.prefixes.iter().cycle().take(prompts).cloned().collect(),
+            (None, 0) => vec![],
+            (None, tokens) => vec![vec![SharedPrefix { first: 0, tokens: tokens as u32 }]; prompts],
+        };
+
+        let (prompts, responses) = match recorded {
             Some(run) => {
                 let row = |prompt: usize| prompt % run.prompts.len();
                 // The limit does not bound an environment's replies.
@@ -75,20 +86,20 @@ impl RolloutLengths {
                 (vec![mean.prompt.ceil() as u32; prompts], log_normal(prompts, group, mean.response, limit.response))
             }
         };
-        RolloutLengths { name: name.clone(), prompts, responses }
+        RolloutLengths { name: name.clone(), prompts, responses, prefixes }
     }
 
     /// Merges rollouts over the same prompts, such as DPO's chosen and rejected responses, into one. Each group then
     /// has the responses of all parts. The prompt lengths are those of the first part.
     pub(crate) fn side_by_side(parts: Vec<RolloutLengths>) -> RolloutLengths {
-        let prompts = parts.first().map_or(vec![], |first| first.prompts.clone());
+        let first = parts.first().cloned().unwrap_or_default();
         let row = |prompt: usize| {
             parts.iter().flat_map(move |part| {
                 let first = prompt % part.prompts.len() * part.group();
                 &part.responses[first..first + part.group()]
             })
         };
-        RolloutLengths { name: String::new(), responses: (0..prompts.len()).flat_map(row).copied().collect(), prompts }
+        RolloutLengths { responses: (0..first.prompts.len()).flat_map(row).copied().collect(), ..first }
     }
 
     /// Consecutive runs of at most `prompts` rows.
@@ -96,7 +107,9 @@ impl RolloutLengths {
         let size = prompts.clamp(1, self.prompts.len().max(1));
         let responses = self.responses.chunks(size * self.group());
         let chunks = self.prompts.chunks(size).zip(responses);
-        chunks.map(|(prompts, responses)| RolloutLengths {
+        let mut prefixes = self.prefixes.chunks(size);
+        chunks.map(move |(prompts, responses)| RolloutLengths {
+            prefixes: prefixes.next().unwrap_or_default().to_vec(),
             name: String::new(),
             prompts: prompts.to_vec(),
             responses: responses.to_vec(),
@@ -134,6 +147,11 @@ impl Lengths for RolloutLengths {
     #[inline]
     fn response(&self, response: usize) -> usize {
         self.responses[response] as usize
+    }
+
+    #[inline]
+    fn prefixes(&self, prompt: usize) -> &[SharedPrefix] {
+        self.prefixes.get(prompt).map_or(&[], Vec::as_slice)
     }
 }
 

@@ -15,6 +15,7 @@ pub mod machine;
 pub mod memory;
 mod overhead;
 mod overlap;
+mod pass_growth;
 mod pass_size;
 pub mod profile;
 mod reallocation_cost;

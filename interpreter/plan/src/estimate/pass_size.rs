@@ -7,6 +7,7 @@ use super::memory::{self, MICRO_TOKENS, SCORING_TOKENS};
 use super::simulate::{Call, Calls, Occupancy, RangeMemory};
 use super::work::{Batch, Work};
 use crate::layout::{Layout, Mesh};
+use crate::micro_batch::Ceilings;
 use crate::placement::Placement;
 
 const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
@@ -23,11 +24,12 @@ pub(crate) struct PassTokens {
     pub training: usize,
     /// `None` stands for the workload's limit.
     pub scoring: Option<usize>,
+    pub ceilings: Ceilings,
 }
 
 impl PassTokens {
     pub fn of_training(training: usize) -> PassTokens {
-        PassTokens { training, scoring: None }
+        PassTokens { training, scoring: None, ceilings: Ceilings::UNLIMITED }
     }
 }
 
@@ -46,11 +48,15 @@ impl Calls<'_> {
     /// The budgets that a run chooses for the meshes of the step's calls, if it has all of each device's memory.
     pub(crate) fn budgets(&self, meshes: &[Mesh], occupancy: &Occupancy) -> PassTokens {
         let memory = self.costs.cluster.device.memory;
-        let scoring = self.chooses_scoring_tokens().then(|| {
-            let placed = self.with_evals().zip(meshes.iter().copied().chain(self.eval_meshes(meshes)));
-            self.scoring_tokens_within(&placed.collect::<Vec<_>>(), occupancy, memory)
-        });
-        PassTokens { training: self.pass_tokens_of(meshes, occupancy, memory), scoring }
+        let placed = Vec::from_iter(self.with_evals().zip(meshes.iter().copied().chain(self.eval_meshes(meshes))));
+        let scoring = self.chooses_scoring_tokens().then(|| self.scoring_tokens_within(&placed, occupancy, memory));
+        let training = self.pass_tokens_of(meshes, occupancy, memory);
+
+        // Ceilings that no pass reaches are not computed, which keeps a search fast.
+        let grows = |(call, mesh): (usize, &Mesh)| self.grown_tokens(call, &mesh.layout, training).is_some();
+        let may_grow = meshes.iter().enumerate().any(grows);
+        let ceilings = if may_grow { self.ceilings_within(&placed, occupancy, memory) } else { Ceilings::UNLIMITED };
+        PassTokens { training, scoring, ceilings }
     }
 
     /// Whether the workload's limit on scoring passes is still the default, which a run raises if it can.
@@ -152,7 +158,7 @@ impl Calls<'_> {
 }
 
 /// Bytes that the fullest device has left beside what it has `held`.
-fn headroom(occupancy: &Occupancy, free: u64, held: fn(&RangeMemory) -> u64) -> f64 {
+pub(super) fn headroom(occupancy: &Occupancy, free: u64, held: fn(&RangeMemory) -> u64) -> f64 {
     let resident = occupancy.ranges.iter().map(|range| held(range).saturating_add(range.overhead));
     free.saturating_sub(resident.max().unwrap_or(0)) as f64
 }

@@ -48,6 +48,7 @@ impl ReducedSizes {
                 pass_tokens,
                 scoring_tokens: calls.scoring_tokens(placement, free),
                 recompute_above: calls.recompute_above(placement, free),
+                ceilings: calls.ceilings(placement, free),
                 kv_caches: occupancy.caches,
             };
             by_shortfall.insert(shortfall, sizes);

@@ -17,7 +17,7 @@ use crate::coupling::Coupling;
 use crate::estimate::lengths::RolloutLengths;
 use crate::estimate::work::{Work, Workload};
 use crate::layout::Layout;
-use crate::micro_batch::{Budget, Lengths, Schedule};
+use crate::micro_batch::{self, Budget, Lengths, Schedule};
 use crate::partition::{self, SamplingShares, Unit};
 
 /// Number of minibatches that are priced; the others are assumed to be alike.
@@ -95,36 +95,42 @@ pub(crate) struct Rows {
     pub batches: Vec<RolloutLengths>,
     /// Ratio of the tokens in the call's mean batch to those in the priced batches.
     scale: f64,
-    longest_prompt: usize,
+    pub longest_prompt: usize,
+    /// Tokens with which all prompts begin.
+    pub prefix: usize,
     trains: bool,
     /// The limit of a response, in tokens.
     limit: usize,
     staleness: Staleness,
     /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
-    has_whole_groups: bool,
+    pub has_whole_groups: bool,
     /// The share of each response of each priced batch, keyed by the number of shares.
     assigned: Memo<usize, Vec<Vec<usize>>>,
     /// The responses of the replicas that may sample longest, keyed by the number of replicas.
     slowest: Memo<usize, Vec<Vec<Slice>>>,
     /// The passes at each [`Pace`], keyed by shares, pipeline stages and budget.
-    passes: Memo<(usize, usize, usize, Option<usize>), [Passes; 2]>,
+    passes: Memo<(usize, usize, Budget), [Passes; 2]>,
     /// The sampling of the slowest replicas, keyed by replicas and concurrent responses.
     sampling: Memo<(usize, usize), Rc<[Sampling]>>,
 }
 
 impl Rows {
-    /// The rows of a node with this work.
-    pub fn of(workload: &Workload, node: NodeId, work: Work) -> Rows {
+    /// The rows of a node with this work, and of the `followers` that it computes too.
+    pub fn of(workload: &Workload, node: NodeId, followers: &[NodeId], work: Work) -> Rows {
         let assumed = |rollout| RolloutLengths::assumed(workload, rollout);
-        let (lengths, batch) = match (&workload.graph.dag.node(node).kind, work) {
+        let (mut lengths, batch) = match (&workload.graph.dag.node(node).kind, work) {
             (NodeKind::Generate { rollout, .. }, Work::Generate(batch)) => (assumed(*rollout), batch),
             (kind, Work::Score(batch, _) | Work::Train(batch, ..)) => {
-                let forwards = kind.forwards();
-                let parts = forwards.iter().map(|forward| assumed(forward.rollout));
+                let merged = followers.iter().flat_map(|id| workload.graph.dag.node(*id).kind.forwards());
+                let parts = kind.forwards().iter().chain(merged).map(|forward| assumed(forward.rollout));
                 (RolloutLengths::side_by_side(parts.collect()), batch)
             }
             _ => return Rows::default(),
         };
+
+        if workload.model(node).is_some_and(|model| workload.shapes[model.0 as usize].passes.has_balance_loss) {
+            lengths.prefixes.clear();
+        }
 
         let batches: Vec<_> = lengths.chunks(batch.prompts as usize).collect();
         let mean = |batches: &[RolloutLengths]| {
@@ -148,6 +154,7 @@ impl Rows {
             },
             scale: mean(&batches) / priced * beyond_table,
             longest_prompt: lengths.prompts.iter().max().map_or(0, |n| *n as usize),
+            prefix: lengths.shared_by_all(),
             batches,
             ..Rows::default()
         }
@@ -178,7 +185,8 @@ impl Rows {
 
     /// The micro-batches of a mean batch.
     pub fn passes(&self, layout: &Layout, budget: Budget, pace: Pace) -> Passes {
-        let key = (layout.batch_shards(), layout.pp, budget.prompts.map_or(budget.tokens, |_| 0), budget.prompts);
+        let without_tokens = Budget { tokens: 0, free_ceiling: 0, ceiling: 0, ..budget };
+        let key = (layout.batch_shards(), layout.pp, if budget.prompts.is_some() { without_tokens } else { budget });
         let mut cache = self.passes.borrow_mut();
         let by_pace = cache.entry(key).or_insert_with(|| {
             let priced = self.batches.iter().take(PRICED_BATCHES);
@@ -319,23 +327,18 @@ fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
     stage_ends[0] - times.iter().sum::<f64>()
 }
 
-/// The work of a pass over some responses. Consecutive responses to one prompt share it.
+/// The work of a pass over some responses. Each prompt and each shared prefix is computed once.
 fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
-    let group = rows.group();
     let mut work = PassWork::default();
-    let mut previous_prompt = None;
-    for &response in responses {
-        let prompt = rows.prompt(response / group) as f64;
-        if previous_prompt != Some(response / group) {
-            previous_prompt = Some(response / group);
-            work.tokens += prompt;
-            work.pairs += prompt * prompt / 2.0;
-        }
+    for branch in micro_batch::branches(rows, responses) {
+        let prompt = rows.prompt(branch.prompt) as f64;
+        work.tokens += branch.tokens as f64;
+        work.pairs += (prompt * prompt - (branch.shared as f64).powi(2)) / 2.0;
 
-        let length = rows.response(response) as f64;
-        work.tokens += length;
-        work.pairs += length * (prompt + length / 2.0);
-        work.outputs += length;
+        for length in branch.responses.iter().map(|response| rows.response(*response) as f64) {
+            work.pairs += length * (prompt + length / 2.0);
+            work.outputs += length;
+        }
     }
     work
 }
@@ -357,8 +360,9 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
         let prompt = rows.prompt(response / group) + start;
         let prefix = Some((response / group, start));
         let is_shared = previous_prefix == prefix;
+        let cached = previous_prefix.map_or(0, |(previous, _)| rows.shared(previous, response / group));
         previous_prefix = prefix;
-        let prefilled = if is_shared { start } else { prompt } as f64;
+        let prefilled = if is_shared { start } else { prompt - cached } as f64;
         prefill = prefill
             + PassWork {
                 tokens: prefilled,
@@ -439,7 +443,7 @@ mod tests {
     use super::*;
 
     fn table(responses: &[u32]) -> RolloutLengths {
-        RolloutLengths { name: String::new(), prompts: vec![10; responses.len()], responses: responses.to_vec() }
+        RolloutLengths { prompts: vec![10; responses.len()], responses: responses.to_vec(), ..Default::default() }
     }
 
     #[test]

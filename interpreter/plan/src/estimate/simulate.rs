@@ -29,6 +29,7 @@ use crate::estimate::work::Work;
 use crate::iteration_overlap::{IndependentCalls, Prefetch};
 use crate::layout::{Mesh, Offload};
 use crate::logits::LogitsExchange;
+use crate::merged_calls;
 use crate::needs::Needs;
 use crate::placement::{self, Placement};
 use occupancy::{Eval, evals};
@@ -70,6 +71,8 @@ pub struct Call {
     pub late: bool,
     /// For a reward, the call that samples its responses. Unless a plan names the reward, it is colocated with that call.
     pub follows: Option<usize>,
+    /// For a forward call, the earlier one that [computes it too](merged_calls) if they have one mesh.
+    pub leader: Option<usize>,
 }
 
 impl Call {
@@ -125,8 +128,10 @@ impl<'w> Calls<'w> {
             upstream[id.0 as usize] = match workload.of(id) {
                 Some(work) => {
                     let sampler = placement::sampler(graph, &graph.dag.node(id).kind);
+                    let leader = merged_calls::leader(graph, id);
                     all.push(Call {
                         follows: all.iter().position(|call| Some(call.node) == sampler),
+                        leader: all.iter().position(|call| Some(call.node) == leader),
                         node: id,
                         model: workload.model(id),
                         work,
@@ -143,7 +148,7 @@ impl<'w> Calls<'w> {
         Calls {
             costs,
             evals: evals(&costs, &all),
-            rows: all.iter().map(|c| Rows::of(&workload, c.node, c.work)).collect(),
+            rows: all.iter().map(|c| Rows::of(&workload, c.node, &[], c.work)).collect(),
             all,
             emas,
             carried,
@@ -170,7 +175,27 @@ impl<'w> Calls<'w> {
         &self.rows[call]
     }
 
-    /// Seconds of a call on a mesh.
+    /// The share of a call's work that is left if a leader computes its prompts.
+    fn own_share(&self, index: usize) -> f64 {
+        let (Work::Score(batch, _), Some(_)) = (self.all[index].work, self.all[index].leader) else { return 1.0 };
+        let responses = (batch.group * batch.response).max(1.0);
+        responses / (responses + (batch.prompt - self.rows[index].prefix as f64).max(0.0))
+    }
+
+    /// Seconds of a call in a plan. A leader's include those of the followers on its mesh.
+    fn seconds_in_plan(&self, index: usize, meshes: &[Mesh], times: &dyn Times) -> f64 {
+        let mesh = &meshes[index];
+        match self.all[index].leader {
+            Some(leader) if meshes[leader] == *mesh => 0.0,
+            Some(_) => times.call(index, mesh) / self.own_share(index),
+            None => {
+                let follows = |call: &usize| self.all[*call].leader == Some(index) && meshes[*call] == *mesh;
+                (index..self.all.len()).filter(follows).chain([index]).map(|call| times.call(call, mesh)).sum()
+            }
+        }
+    }
+
+    /// Seconds of a call on a mesh, without the prompts that a leader can compute.
     pub(crate) fn seconds(&self, index: usize, mesh: &Mesh, tokens: PassTokens, logits: LogitsExchange) -> f64 {
         let call = &self.all[index];
         match (call.work, call.model) {
@@ -186,6 +211,7 @@ impl<'w> Calls<'w> {
             }
             (work, Some(model)) => {
                 let mut costs = self.costs;
+                costs.workload.limits.ceilings = costs.workload.limits.ceilings.min(tokens.ceilings);
                 if let (Work::Score(..), Some(scoring)) = (work, tokens.scoring) {
                     costs.workload.limits.scoring = scoring as f64;
                 }
@@ -193,7 +219,8 @@ impl<'w> Calls<'w> {
                 let seconds = |work| costs.seconds((work, &self.rows[index]), model, mesh, tokens.training, logits);
                 let rescoring = self.costs.workload.rescoring(call.node, work);
                 let sync = WeightSyncForecast::of(self, call, mesh).unwrap_or_default();
-                sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(call, mesh)
+                let alone = sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(call, mesh);
+                alone * self.own_share(index)
             }
             _ => 0.0,
         }
@@ -284,7 +311,7 @@ impl<'w> Calls<'w> {
             let earliest = if call.trains() { backlog.end } else { 0.0 };
             let ready = call.needs.iter().map(|n| ends[*n]).fold(earliest, f64::max);
             let start = free_at(&tasks, busy, &devices).max(ready);
-            let end = start + times.call(i, mesh);
+            let end = start + self.seconds_in_plan(i, meshes, times);
             ends[i] = end;
             tasks.push(Task {
                 call: i,

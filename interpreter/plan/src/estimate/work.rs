@@ -8,7 +8,8 @@ use crate::estimate::lengths::RolloutLengths;
 use crate::estimate::longest_row::LongestRows;
 use crate::estimate::memory;
 use crate::layout::Layout;
-use crate::micro_batch::Budget;
+use crate::merged_calls;
+use crate::micro_batch::{Budget, Ceilings};
 use crate::shape::ModelShape;
 
 /// A program with the sizes that planning needs.
@@ -48,6 +49,8 @@ pub struct MeanLengths {
     pub prompt: f64,
     /// Tokens per response; `None` means the program's limit.
     pub response: Option<f64>,
+    /// Tokens with which all prompts begin.
+    pub prefix: usize,
 }
 
 /// The runtime's limits on passes, unless a layout sets them.
@@ -63,17 +66,21 @@ pub struct PassLimits {
     pub decoding: f64,
     /// Forward passes over a minibatch of several micro-batches before its gradient, as a coupled loss needs.
     pub extra_forwards: f64,
+    /// The tokens to which a pass can grow at most.
+    #[serde(default)]
+    pub ceilings: Ceilings,
 }
 
 impl PassLimits {
     /// The budget of a training micro-batch, where memory allows `tokens` on a rank.
     pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout, tokens: usize) -> Budget {
-        Budget { whole_groups: shape.passes.has_balance_loss, ..Budget::of(layout, tokens.min(self.most_training)) }
+        let budget = Budget::of_training(layout, tokens.min(self.most_training), self.ceilings, Coupling::Response);
+        Budget { whole_groups: shape.passes.has_balance_loss, ..budget }
     }
 
     /// The budget of a micro-batch without a gradient.
     pub(crate) fn of_scoring(&self, longest_prompt: usize, layout: &Layout) -> Budget {
-        Budget::of_scoring(layout, self.scoring as usize, longest_prompt)
+        Budget::of_scoring(layout, self.scoring as usize, self.ceilings, longest_prompt)
     }
 
     /// The limits of this runtime.
@@ -83,6 +90,7 @@ impl PassLimits {
         scoring: memory::SCORING_TOKENS as f64,
         decoding: memory::DECODING_ROWS as f64,
         extra_forwards: 1.0,
+        ceilings: Ceilings::UNLIMITED,
     };
 
     /// These limits with the runtime's sizes for tests, `RLHF_TEST_SIZES=small`.
@@ -90,6 +98,7 @@ impl PassLimits {
         PassLimits {
             most_training: memory::SMALL_TRAINING_TOKENS,
             scoring: memory::SMALL_SCORING_TOKENS as f64,
+            ceilings: Ceilings::SMALL,
             ..self
         }
     }
@@ -198,22 +207,23 @@ impl Workload<'_> {
     /// A node's work with every response at its limit, which is what memory has to hold.
     pub fn longest(&self, id: NodeId) -> Option<Work> {
         let workload = self.at_limit();
-        let work = workload.of(id)?;
-        let kind = &self.graph.dag.node(id).kind;
-        let (Work::Train(batch, head, updates), NodeKind::Train(train)) = (work, kind) else {
+        let mut work = workload.of(id)?;
+        let (Work::Train(batch, ..) | Work::Score(batch, _)) = &mut work else {
             return Some(work);
         };
 
-        // The rollouts of a block, such as `win` and `lose`, are members of one group, which the runtime can split.
-        let batches = train.forwards.iter().map(|forward| workload.batch(forward.rollout));
+        // Merged rollouts, such as `win` and `lose`, are members of one group, which the runtime can split.
+        let calls = [id].into_iter().chain(merged_calls::followers(self.graph, id));
+        let forwards = Vec::from_iter(calls.flat_map(|call| self.graph.dag.node(call).kind.forwards()));
+        let batches = forwards.iter().map(|forward| workload.batch(forward.rollout));
         let longest = |length: fn(Batch) -> f64| batches.clone().map(length).fold(0.0, f64::max);
-        let group = Batch {
+        *batch = Batch {
             group: batches.clone().map(|batch| batch.group).sum(),
             prompt: longest(|batch| batch.prompt),
             response: longest(|batch| batch.response),
-            ..batch
+            ..*batch
         };
-        Some(Work::Train(group, head, updates))
+        Some(work)
     }
 
     /// The forward pass that follows the `work` of a `generate` node whose log-probabilities are rescored.

@@ -81,7 +81,7 @@ fn with_calls<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl
         graph,
         shapes: &shapes,
         dtype: Dtype::Bf16,
-        lengths: MeanLengths { prompt: 256.0, response: None },
+        lengths: MeanLengths { prompt: 256.0, response: None, prefix: 0 },
         longest_rows: Default::default(),
         recorded: &[],
         rewards: &[],

@@ -69,7 +69,7 @@ impl Job {
         Job {
             shapes: vec![shape; graph.models.len()],
             graph,
-            lengths: MeanLengths { prompt: 128.0, response: None },
+            lengths: MeanLengths { prompt: 128.0, response: None, prefix: 0 },
             cluster: Cluster::read(cluster).expect("a known kind"),
         }
     }

@@ -1,107 +1,224 @@
-//! Row-level liveness: the rows of the step at which an expression reads each value.
+//! Demand: the responses at which expressions read each value that is not computed yet.
 //!
-//! A loss over `rows D = B where …` reads values over `B` at the rows of `D` alone, however late in the
-//! loss the restriction stands. Rows that are never read need no forward pass.
+//! A loss over `rows D = B where …` reads values over `B` at the rows of `D` alone, however late in the loss the restriction
+//! stands. `ratio * adv` does not read `ratio` where the advantage is 0, nor does an `if` read the branch that it does not take.
+//! A response that is never read needs no pass through a model.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use rlhf_graph::{AxisId, ExprRef, Graph, Op, Type, ValueId};
+use rlhf_comm::Combine;
+use rlhf_graph::{AxisId, Binary, Expr, ExprRef, Graph, Op, Reduce, Unary, ValueId};
+use tch::Tensor;
 
+use super::response_mask::ResponseMask;
+use super::{Env, Evaluation, elementwise, eval, sequence, subexpressions};
 use crate::fault::Result;
-use crate::value::Shapes;
+use crate::value::Value;
 
-/// A mask of the rows read, for each value that has the row axis or a subset of it.
-pub type Demand = HashMap<ValueId, Vec<bool>>;
-
-/// The masks over `rows` of all values that `roots` read. Subsets must be known by now.
-pub fn demand(graph: &Graph, roots: &[ExprRef], rows: AxisId, shapes: &Shapes) -> Result<Demand> {
-    let masks = RowMasks { graph, rows, shapes, all_rows: vec![true; shapes.length(rows)?] };
-    let len = roots.iter().map(|root| root.0 as usize + 1).max().unwrap_or(0);
-    let mut needed: Vec<Option<Vec<bool>>> = vec![None; len];
-    for root in roots {
-        needed[root.0 as usize] = Some(masks.members(&graph.expr(*root).ty));
-    }
-
-    let mut by_value = Demand::new();
-    // Operands precede their users, so a mask is complete when this reverse pass reaches it.
-    for i in (0..len).rev() {
-        let Some(demanded) = needed[i].take() else {
-            continue;
-        };
-        let id = ExprRef(i as u32);
-        if let Op::Value(value) = graph.expr(id).op
-            && masks.row_axis(&graph.expr(id).ty).is_some()
-        {
-            union_into(by_value.entry(value).or_default(), &demanded);
-        }
-        for (arg, rows) in masks.operands(id, &demanded) {
-            union_into(needed[arg.0 as usize].get_or_insert_default(), &rows);
-        }
-    }
-    Ok(by_value)
+/// The known factors and conditions that may hide a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Factors {
+    /// None: only selections of rows count. The analysis then evaluates nothing.
+    Ignored,
+    /// Those that are the same in every minibatch.
+    ElementWise,
+    All,
 }
 
-fn union_into(mask: &mut Vec<bool>, more: &[bool]) {
-    mask.resize(more.len(), false);
-    mask.iter_mut().zip(more).for_each(|(a, b)| *a |= *b);
-}
-
-struct RowMasks<'a> {
+/// The reads of some expressions. Adding to them is collective.
+pub struct Demand<'a> {
     graph: &'a Graph,
-    rows: AxisId,
-    shapes: &'a Shapes,
-    all_rows: Vec<bool>,
+    env: &'a Env,
+    factors: Factors,
+    by_value: HashMap<ValueId, ResponseMask>,
+    /// The results of [`Demand::nonzero`].
+    nonzero: HashMap<ExprRef, ResponseMask>,
+    /// The products in which a factor of 0 hides an operand.
+    products: BTreeSet<ExprRef>,
 }
 
-impl RowMasks<'_> {
-    /// The operands of an expression, each with the rows at which it is read when the expression is read at `demanded`.
-    fn operands(&self, id: ExprRef, demanded: &[bool]) -> Vec<(ExprRef, Vec<bool>)> {
-        let expr = self.graph.expr(id);
-        // Usually a row of the result depends only on the same row of each operand. A selection or a keyed reduction
-        // along the row axis reads all rows, unless the selected rows are already known.
-        let keeps_rows_apart = match expr.op {
-            Op::Top { into, .. } if self.shapes.part(into).is_some() => true,
-            Op::Pick(axis) | Op::Top { axis, .. } => self.graph.origin(axis) != self.rows,
-            Op::Keyed { ref axes, .. } => axes.iter().all(|a| self.graph.origin(*a) != self.rows),
-            _ => true,
-        };
-        let read_operands = match expr.op {
-            // The condition has been read already.
-            Op::Restrict(_) => 1,
-            _ => expr.args.len(),
-        };
+impl<'a> Demand<'a> {
+    /// No reads yet. `env` has the known values and subsets.
+    pub fn new(graph: &'a Graph, env: &'a Env, factors: Factors) -> Demand<'a> {
+        Demand { graph, env, factors, by_value: HashMap::new(), nonzero: HashMap::new(), products: BTreeSet::new() }
+    }
 
-        let row_by_row = keeps_rows_apart && self.row_axis(&expr.ty).is_some();
-        let rows_of = |arg: &ExprRef| {
-            let mut rows = self.members(&self.graph.expr(*arg).ty);
-            if row_by_row && self.row_axis(&self.graph.expr(*arg).ty).is_some() {
-                rows.iter_mut().zip(demanded).for_each(|(is_read, is_demanded)| *is_read &= *is_demanded);
+    /// The responses at which a value is read.
+    pub fn of(&self, value: ValueId) -> ResponseMask {
+        self.by_value.get(&value).cloned().unwrap_or(ResponseMask::Nothing)
+    }
+
+    /// Adds the reads of `roots`, which are themselves read at `demanded`, and see only the `rows` of their values.
+    pub fn add(&mut self, roots: &[ExprRef], demanded: &ResponseMask, rows: &ResponseMask) -> Result<()> {
+        let shapes = &self.env.shapes;
+        let mut pending = BTreeMap::from_iter(roots.iter().map(|root| (*root, demanded.clone())));
+
+        // Operands precede their users, so a mask is complete when it is the last.
+        while let Some((id, demanded)) = pending.pop_last() {
+            let expr = self.graph.expr(id);
+            if let Op::Value(value) = expr.op {
+                let read = demanded.and(rows, shapes)?.any_along(|axis| !expr.ty.axes.contains(&axis), shapes)?;
+                self.by_value.insert(value, self.of(value).or(&read, shapes)?);
             }
-            (*arg, rows)
-        };
-        expr.args.iter().take(read_operands).map(rows_of).collect()
-    }
 
-    /// The type's axis that is the row axis or a subset of it.
-    fn row_axis(&self, ty: &Type) -> Option<AxisId> {
-        let of_rows = |a: &AxisId| self.graph.origin(*a) == self.rows;
-        ty.axes.iter().copied().find(of_rows)
-    }
-
-    /// The rows that a value of this type has: all of them, or those of a subset.
-    fn members(&self, ty: &Type) -> Vec<bool> {
-        let positions = self
-            .row_axis(ty)
-            .filter(|axis| *axis != self.rows)
-            .and_then(|axis| self.shapes.positions(axis, self.rows).ok());
-        let Some(positions) = positions else {
-            return self.all_rows.clone();
-        };
-
-        let mut rows = vec![false; self.all_rows.len()];
-        for position in positions {
-            rows[position] = true;
+            for (position, arg) in expr.args.iter().enumerate() {
+                if !self.env.knows(self.graph, *arg) {
+                    let axes = &self.graph.expr(*arg).ty.axes;
+                    let read =
+                        self.operand(id, position, &demanded)?.any_along(|axis| !axes.contains(&axis), shapes)?;
+                    let total = pending.entry(*arg).or_insert(ResponseMask::Nothing);
+                    *total = total.or(&read, shapes)?;
+                }
+            }
         }
-        rows
+        Ok(())
     }
+
+    /// The products in which a factor of 0 hides an operand.
+    pub fn products(&self) -> Vec<ExprRef> {
+        self.products.iter().copied().collect()
+    }
+
+    /// Whether those products are finite with the `placeholders` of what is not computed: 0 times infinity is NaN.
+    pub fn holds_for(&self, placeholders: &Env) -> Result<bool> {
+        let products = self.products();
+        if !products.iter().all(|product| placeholders.knows(self.graph, *product)) {
+            return Ok(false);
+        }
+
+        let mut evaluation = Evaluation::new(self.graph, placeholders, &products, &HashMap::new());
+        evaluation.run()?;
+        let mut non_finite = Tensor::from_slice(&[0i64]);
+        for product in products {
+            non_finite += evaluation.value(product).tensor()?.isfinite().logical_not().count_nonzero(None);
+        }
+        Ok(placeholders.shapes.all_reduce(&non_finite, Combine::Sum).int64_value(&[0]) == 0)
+    }
+
+    /// The responses at which an expression reads an operand, when it is itself read at `demanded`.
+    fn operand(&mut self, id: ExprRef, position: usize, demanded: &ResponseMask) -> Result<ResponseMask> {
+        let shapes = &self.env.shapes;
+        let Expr { op, args, .. } = self.graph.expr(id);
+        let mixing = |axes: &[AxisId]| demanded.any_along(|axis| axes.contains(&axis), shapes);
+
+        match (op, position) {
+            (Op::Binary(Binary::Mul), _) if !self.has_vocabulary_axis(id) => {
+                let nonzero = self.nonzero(args[1 - position])?;
+                if !matches!(nonzero, ResponseMask::All) {
+                    self.products.insert(id);
+                }
+                demanded.and(&nonzero, shapes)
+            }
+            (Op::Select, 1..) if self.is_usable(args[0]) => {
+                let is_taken = |holds: Tensor| holds.eq(if position == 1 { 1.0 } else { 0.0 });
+                demanded.and(&self.mask_of(args[0], is_taken)?, shapes)
+            }
+
+            // A selection decides lengths, so what it selects by is read even if its elements are not.
+            (Op::Restrict(_) | Op::Top { .. } | Op::Pick(_), 1..) => Ok(ResponseMask::All),
+            (Op::Restrict(subset) | Op::Top { into: subset, .. }, _) => match shapes.part(*subset) {
+                Some(part) => demanded.in_parent(*subset, part.of, shapes),
+                None => mixing(&[*subset]),
+            },
+            (Op::Pick(axis), _) if self.is_usable(args[1]) => demanded.and(&self.picked(*axis, args[1])?, shapes),
+            (Op::Len(_) | Op::Uniform(_), _) => Ok(ResponseMask::Nothing),
+
+            (Op::Shift { axis, .. } | Op::SuffixSum(axis) | Op::PrefixSum(axis) | Op::Pick(axis), _) => {
+                mixing(&[*axis])
+            }
+            (Op::Keyed { axes, .. } | Op::Reduce { axes, .. }, _) => mixing(axes),
+            (Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop, _)
+            | (Op::First(_) | Op::Last(_) | Op::AtLast(_) | Op::AtSteps, _)
+            | (Op::Vocabulary(_) | Op::Likeliest(_) | Op::OverVocabulary(..), _) => Ok(demanded.clone()),
+            _ => demanded.any_along(|_| true, shapes),
+        }
+    }
+
+    /// The responses at which an expression can differ from 0, whatever the unknown values are.
+    fn nonzero(&mut self, id: ExprRef) -> Result<ResponseMask> {
+        if let Some(known) = self.nonzero.get(&id) {
+            return Ok(known.clone());
+        }
+
+        let shapes = &self.env.shapes;
+        let Expr { op, args, .. } = self.graph.expr(id);
+        let mask = match op {
+            _ if self.is_usable(id) => self.mask_of(id, |x| x.ne(0.0))?,
+            Op::Stop | Op::Unary(Unary::Neg | Unary::Abs) => self.nonzero(args[0])?,
+            Op::Binary(Binary::Mul) => self.nonzero(args[0])?.and(&self.nonzero(args[1])?, shapes)?,
+            Op::Binary(Binary::Add | Binary::Sub | Binary::Min | Binary::Max) | Op::Select => {
+                self.nonzero(args[args.len() - 2])?.or(&self.nonzero(args[args.len() - 1])?, shapes)?
+            }
+            Op::Reduce { op: Reduce::Sum | Reduce::Mean, axes, .. } => {
+                self.nonzero(args[0])?.any_along(|axis| axes.contains(&axis), shapes)?
+            }
+            _ => ResponseMask::All,
+        };
+        self.nonzero.insert(id, mask.clone());
+        Ok(mask)
+    }
+
+    /// The responses with any element of a known expression that passes a test.
+    fn mask_of(&self, known: ExprRef, test: impl Fn(Tensor) -> Tensor) -> Result<ResponseMask> {
+        let value = eval(self.graph, known, self.env)?;
+        ResponseMask::of(Value::bool(value.axes.clone(), &test(value.tensor()?)), &self.env.shapes)
+    }
+
+    /// The responses at a known `index` along an axis.
+    fn picked(&self, axis: AxisId, index: ExprRef) -> Result<ResponseMask> {
+        let shapes = &self.env.shapes;
+        let index = eval(self.graph, index, self.env)?;
+        if index.axes.contains(&axis) || index.axes.iter().any(|axis| shapes.ragged(*axis).is_some()) {
+            return Ok(ResponseMask::All);
+        }
+        let axes = [&index.axes[..], &[axis]].concat();
+        let positions = sequence::index(axis, &[axis], shapes)?;
+        ResponseMask::of(elementwise::apply(&Op::Binary(Binary::Eq), &[&index, &positions], &axes, shapes)?, shapes)
+    }
+
+    /// Whether an expression is known, and may serve as a factor or a condition.
+    fn is_usable(&self, id: ExprRef) -> bool {
+        let is_allowed = |part: ExprRef| {
+            let Expr { op, ty, .. } = self.graph.expr(part);
+            ty.axes.iter().all(|axis| self.env.shapes.contains(*axis))
+                && match op {
+                    Op::Value(value) => self.env.values.contains_key(value),
+                    Op::Number(_) | Op::Bool(_) | Op::State(_) | Op::Iteration | Op::Iterations => true,
+                    Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop => true,
+                    // It would run an LM head.
+                    Op::Vocabulary(_) => false,
+                    _ => self.factors == Factors::All,
+                }
+        };
+        self.factors != Factors::Ignored && subexpressions(self.graph, id).into_iter().all(is_allowed)
+    }
+
+    fn has_vocabulary_axis(&self, id: ExprRef) -> bool {
+        let axes = &self.graph.expr(id).ty.axes;
+        let mut ops = self.graph.exprs.iter().map(|expr| &expr.op);
+        ops.any(|op| matches!(op, Op::Vocabulary(axis) | Op::Likeliest(axis) if axes.contains(axis)))
+    }
+}
+
+/// The values that `roots` read at every response of every batch, also through bound names. They need no analysis.
+pub fn always_read(graph: &Graph, roots: impl IntoIterator<Item = ExprRef>) -> BTreeSet<ValueId> {
+    let is_nonzero = |id: &ExprRef| matches!(graph.expr(*id).op, Op::Number(x) if x != 0.0);
+    let mut values = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut pending = Vec::from_iter(roots);
+    while let Some(id) = pending.pop() {
+        let Expr { op, args, .. } = graph.expr(id);
+        match op {
+            _ if !seen.insert(id) => {}
+            Op::Value(value) => {
+                values.insert(*value);
+                pending.extend(graph.definition(id));
+            }
+            Op::Binary(Binary::Mul) if !args.iter().any(is_nonzero) => {}
+            Op::Select => pending.push(args[0]),
+            Op::Restrict(_) | Op::Top { .. } | Op::Pick(_) | Op::Len(_) | Op::Uniform(_) => {}
+            _ => pending.extend(args),
+        }
+    }
+    values
 }

@@ -3,6 +3,7 @@
 mod episode;
 mod images;
 mod pool;
+mod prefixes;
 mod response_index;
 mod reward_info;
 mod rollout;

@@ -6,10 +6,12 @@ use rlhf_base::progress;
 use rlhf_graph::{Node, NodeId, NodeKind};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::job::Event;
+use rlhf_plan::merged_calls;
 
 use super::Rank;
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
+use crate::sizes::SIZES;
 use crate::{device, events, expr, rollout, train};
 
 impl Rank<'_> {
@@ -63,7 +65,12 @@ impl Rank<'_> {
 
     fn dispatch(&mut self, id: NodeId, node: &Node, frame: &mut Frame) -> Result<()> {
         let setup = self.setup;
-        for forward in node.kind.forwards() {
+        let computed = if SIZES.is_exhaustive {
+            vec![id]
+        } else {
+            merged_calls::computed_by(setup.graph, &setup.job.placement, id)
+        };
+        for forward in computed.iter().flat_map(|call| setup.graph.dag.node(*call).kind.forwards()) {
             rollout::render_for_score(setup, forward, frame).map_err(|fault| fault.at(forward.span))?;
         }
 
@@ -99,9 +106,9 @@ impl Rank<'_> {
                 frame.load_latest(setup.graph, &self.schedule.position().pools, *of, *otherwise, *value)
             }
             NodeKind::Reward { .. } => self.rewards.score(id, &**self.comm.group(&setup.program.callers[&id.0]), frame),
-            NodeKind::Forward(forward) => {
+            NodeKind::Forward(_) => {
                 let model = copies.model(id)?.view_in(copies.groups(id)?);
-                train::forward(setup, id, forward, &model, frame)
+                train::forward(setup, &computed, &model, frame)
             }
             NodeKind::Train(train) => self.trainer.train(node, train, copies.get_mut(copies.id(id)?)?, frame),
             NodeKind::EmaUpdate { model, toward, rate, .. } => {

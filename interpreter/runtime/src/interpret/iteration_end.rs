@@ -144,7 +144,7 @@ impl Rank<'_> {
             Some(summary) => summary,
             // A rank with fake peers logs its own times.
             None if has_fake_peers => {
-                Summary { report: frame.report(), samples: vec![], lengths: run_lengths(self.setup, &frame) }
+                Summary { report: frame.report(), samples: vec![], lengths: run_lengths(self.setup, &frame)? }
             }
             None if self.setup.rank == 0 => self.receive_summary()?,
             None => return Ok(()),

@@ -118,10 +118,10 @@ impl<'a> Rank<'a> {
         }
         let sizes = sizing::agree(job, device, comm.all())?;
 
-        setup.scoring_tokens.get_or_init(|| sizes.scoring_tokens);
+        setup.agreed_sizes.get_or_init(|| sizes.clone());
         let skipped = resumed.of_ranks.skipped.clone();
-        let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
-        let mut saver = Saver::new(setup, writers.clone(), logs, resumed, sizes.pass_tokens)?;
+        let trainer = Trainer::new(setup, watchdog.stop(), skipped);
+        let mut saver = Saver::new(setup, writers.clone(), logs, resumed)?;
         let mut generator = Generator::new(setup, environments, engines, sizes.kv_caches);
 
         match saver.load_resume_state(&copies)? {

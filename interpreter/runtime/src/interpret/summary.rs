@@ -44,7 +44,7 @@ impl Rank<'_> {
         let summary = Summary {
             samples: sample_lines(setup, frame)?,
             report: Report { sources: rewards_by_source(setup, frame)?, ..frame.report() },
-            lengths: run_lengths(setup, frame),
+            lengths: run_lengths(setup, frame)?,
         };
         if setup.rank == reporter && reporter > 0 {
             self.comm.messages().send(Topic::Summary, &vec![pack_json(&[&summary])?], 0)?;

@@ -23,12 +23,15 @@ pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes
         pass_tokens: job.pass_tokens,
         scoring_tokens: job.scoring_tokens.unwrap_or(SCORING_TOKENS as usize),
         recompute_above: job.recompute_above.unwrap_or(usize::MAX),
+        ceilings: job.ceilings,
         kv_caches: job.kv_caches.clone(),
     });
     sizes.pass_tokens = sizes.pass_tokens.min(job.pass_tokens);
     sizes.recompute_above = sizes.recompute_above.min(SIZES.recompute_above);
+    sizes.ceilings = sizes.ceilings.min(job.ceilings).min(SIZES.ceilings);
 
     let mut fields = vec![&mut sizes.pass_tokens, &mut sizes.scoring_tokens, &mut sizes.recompute_above];
+    fields.extend([&mut sizes.ceilings.kept, &mut sizes.ceilings.recomputed, &mut sizes.ceilings.scoring]);
     for CacheBudget { capacity, .. } in sizes.kv_caches.values_mut() {
         fields.extend([&mut capacity.tokens, &mut capacity.sequences]);
     }

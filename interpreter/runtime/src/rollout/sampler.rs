@@ -108,6 +108,7 @@ fn count_load(request: &GenerationRequest, generated: &Generated) {
     timeline::count_load(&RolloutLengths {
         name: String::new(),
         prompts,
+        prefixes: vec![],
         responses: generated.responses.iter().map(|response| response.len() as u32).collect(),
     });
 }

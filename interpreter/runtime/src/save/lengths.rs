@@ -6,16 +6,20 @@ use rlhf_base::disk;
 use rlhf_plan::estimate::lengths::{RolloutLengths, RunLengths};
 use rlhf_plan::job::LENGTHS;
 
+use crate::fault::Result;
 use crate::frame::Frame;
 use crate::setup::Setup;
 
 /// The token counts of a frame's rollouts.
-pub fn run_lengths(setup: &Setup, frame: &Frame) -> RunLengths {
+/// Collective over the section.
+pub fn run_lengths(setup: &Setup, frame: &Frame) -> Result<RunLengths> {
     let mut rollouts: Vec<_> = frame.rollouts.iter().collect();
     rollouts.sort_by_key(|(id, _)| id.0);
-    let rollouts =
-        rollouts.into_iter().map(|(id, rollout)| RolloutLengths::of(&setup.graph.rollout(*id).name, rollout));
-    RunLengths { rollouts: rollouts.collect() }
+    let rollouts = rollouts.into_iter().map(|(id, rollout)| {
+        let prefixes = rollout.shared_prefixes(&frame.env.shapes)?;
+        Ok(RolloutLengths { prefixes, ..RolloutLengths::of(&setup.graph.rollout(*id).name, rollout) })
+    });
+    Ok(RunLengths { rollouts: rollouts.collect::<Result<_>>()? })
 }
 
 /// Replaces the file. A run does not need it, and the logs already warn of a full disk, so a failure is ignored.

@@ -76,8 +76,6 @@ pub struct Saver<'a> {
     resumed: ResumeState,
     /// Fingerprints of the checkpoints as this start found them, by model; on rank 0.
     weights: BTreeMap<String, u32>,
-    /// The agreed size of a micro-batch, which a resumed run keeps.
-    micro_tokens: usize,
     /// The files of each model that is saved, and the base of its adapters.
     exports: HashMap<ModelId, Arc<Export>>,
     adapter_bases: HashMap<ModelId, AdapterBase>,
@@ -107,13 +105,7 @@ struct PendingSave {
 
 impl<'a> Saver<'a> {
     /// Takes the checksums of the run's inputs. `logs` are present on rank 0.
-    pub fn new(
-        setup: &'a Setup,
-        writers: Arc<Writers>,
-        logs: Option<RunLogs>,
-        resumed: ResumeState,
-        micro_tokens: usize,
-    ) -> Result<Self> {
+    pub fn new(setup: &'a Setup, writers: Arc<Writers>, logs: Option<RunLogs>, resumed: ResumeState) -> Result<Self> {
         let now = Instant::now();
         Ok(Saver {
             setup,
@@ -123,7 +115,6 @@ impl<'a> Saver<'a> {
                 0 => changed_inputs::fingerprints(setup)?,
                 _ => BTreeMap::new(),
             },
-            micro_tokens,
             exports: HashMap::new(),
             adapter_bases: HashMap::new(),
             model_timer: SaveTimer::new(timer::MIN_INTERVAL, now),

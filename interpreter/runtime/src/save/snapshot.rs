@@ -226,7 +226,8 @@ impl Saver<'_> {
 
         let mut state_json = self.resume_state(snapshot.save.iteration, training, sampled_ahead)?;
         state_json.exported_models = exported_models;
-        let job = Job { pass_tokens: self.micro_tokens, ..self.setup.job.clone() };
+        let sizes = self.setup.sizes();
+        let job = Job { pass_tokens: sizes.pass_tokens, ceilings: sizes.ceilings, ..self.setup.job.clone() };
         let rows = RowRecords::of(self.setup);
         let save_id = self.writers.next_save_id();
         snapshot.save.directories.push(Directory {

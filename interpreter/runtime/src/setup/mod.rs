@@ -21,6 +21,7 @@ use rlhf_graph::{AxisId, DataId, Graph, Init, ModelId, ModelKind, NodeId, NodeKi
 use rlhf_image::ImageLayout;
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
+use rlhf_plan::memory_sizes::MemorySizes;
 use rlhf_plan::program::{CopyId, RankProgram};
 use rlhf_text::{TemplateOptions, Tokenizer};
 use tch::Device;
@@ -39,8 +40,8 @@ pub struct Setup<'a> {
     pub rank: usize,
     pub world_size: usize,
     pub device: Device,
-    /// Tokens of a pass without a gradient, once the ranks have agreed on them.
-    pub scoring_tokens: OnceLock<usize>,
+    /// The sizes of passes, once the ranks have agreed on them.
+    pub agreed_sizes: OnceLock<MemorySizes>,
     /// The instructions of this rank.
     pub program: RankProgram,
     /// Datasets, in the graph's order.
@@ -83,7 +84,7 @@ impl<'a> Setup<'a> {
         let graph = &job.graph;
         let configs = configs(job)?;
         Ok(Setup {
-            scoring_tokens: OnceLock::new(),
+            agreed_sizes: OnceLock::new(),
             job,
             graph,
             rank: program.rank,
@@ -178,6 +179,11 @@ impl<'a> Setup<'a> {
     /// Whether a resume state has all weights of a model, so that its checkpoint is not read for it.
     pub fn is_stored_whole(&self, model: ModelId) -> bool {
         self.graph.changes(model) && self.graph.model(model).lora.is_none()
+    }
+
+    /// The sizes of passes.
+    pub fn sizes(&self) -> &MemorySizes {
+        self.agreed_sizes.get().expect("the ranks agree on their sizes before any call or save")
     }
 
     /// Whether an evaluation runs after an iteration. All of them do before the first one and after the last.

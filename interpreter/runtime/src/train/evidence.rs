@@ -6,13 +6,15 @@
 use rlhf_graph::{Forward, Train, ValueId};
 use tch::Tensor;
 
+use super::forward::Scorer;
+use super::minibatches;
+use super::needed::{self, Needed};
 use super::shares::Shares;
-use super::{minibatches, needed_rows};
 use crate::expr::{Env, addresses};
 use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame, Rollout, per_token};
 use crate::inspect::{self, Failure, InspectedBatch, InspectedUpdate};
-use crate::model::{ProcessGroups, vote};
+use crate::model::{Model, ProcessGroups, vote};
 use crate::setup::Setup;
 use crate::value::Value;
 
@@ -26,19 +28,21 @@ pub(super) struct Evidence<'a> {
     pub number: usize,
     /// The values from which the loss was computed. Their tokens are on the replicas that computed them.
     pub env: &'a Env,
+    /// The responses that each forward call has computed.
+    pub needed: &'a [Needed],
     /// Whether the masks of unscored responses apply to real outputs of the model.
     pub can_hide_nan: bool,
 }
 
 impl Evidence<'_> {
     /// Fails, and records the batch, unless the assertions of the `train` block hold.
-    pub fn check_assertions(&self, groups: &ProcessGroups) -> Result<()> {
+    pub fn check_assertions(&self, model: &Model) -> Result<()> {
         let Some(failure) =
             inspect::first_failed(self.setup, &self.train.assertions, self.frame, Some((self.rows, self.env)))?
         else {
             return Ok(());
         };
-        self.record(&self.on_holders(groups)?, groups, Some(&failure))?;
+        self.record(model, Some(&failure))?;
         Err(failure.fault)
     }
 
@@ -51,15 +55,24 @@ impl Evidence<'_> {
         inspect::warn_of_hidden_nan(self.setup, self.frame, Some(&self.on_holders(groups)?))
     }
 
-    pub fn record(&self, update: &InspectedUpdate, groups: &ProcessGroups, failure: Option<&Failure>) -> Result<()> {
-        let batch = InspectedBatch { frame: self.frame, model: Some(self.train.model), update: Some(update) };
-        record_on_mesh(self.setup, &batch, failure, groups)
+    /// Records the batch. Skipped responses are scored first, since a record shows them too.
+    pub fn record(&self, model: &Model, failure: Option<&Failure>) -> Result<()> {
+        let mut update = self.on_holders(&model.groups)?;
+        let (_, rollouts) = minibatches::select(self.setup.graph, self.train, self.frame, self.rows)?;
+        let scorer = Scorer { setup: self.setup, model, layout: model.groups.layout };
+        for ((forward, rollout), needed) in self.train.forwards.iter().zip(&rollouts).zip(self.needed) {
+            scorer.fill_in_skipped(forward, rollout, needed, &mut update.env)?;
+        }
+
+        let batch = InspectedBatch { frame: self.frame, model: Some(self.train.model), update: Some(&update) };
+        record_on_mesh(self.setup, &batch, failure, &model.groups)
     }
 
     /// The update with its outputs on the holders of their responses, where all other values of the step are.
     pub fn on_holders(&self, groups: &ProcessGroups) -> Result<InspectedUpdate<'_>> {
         let graph = self.setup.graph;
         let (mut env, rollouts) = minibatches::select(graph, self.train, self.frame, self.rows)?;
+        let computed = needed::positions_by_forward(graph, self.train, &env)?;
         for (forward, rollout) in self.train.forwards.iter().zip(&rollouts) {
             for (output, id) in &forward.outputs {
                 let value = self.output(*id)?;
@@ -80,7 +93,6 @@ impl Evidence<'_> {
             }
         }
 
-        let computed = needed_rows::positions_by_forward(graph, self.train, &env)?;
         Ok(InspectedUpdate { train: self.train, number: self.number, rows: self.rows, computed, env })
     }
 

@@ -1,37 +1,63 @@
 //! Forward calls without a gradient: `logp`, `value` and `score` outside a `train` block, and the rescoring of sampled tokens.
 
 use std::rc::Rc;
+use std::slice::from_ref;
 
 use rlhf_comm::Combine;
-use rlhf_graph::{Forward, ForwardOutput, NodeId, NodeKind, ValueId};
-use rlhf_plan::micro_batch::Lengths;
-use rlhf_plan::partition;
+use rlhf_graph::{Forward, ForwardOutput, Graph, NodeId, NodeKind, ValueId};
+use rlhf_plan::layout::Layout;
+use rlhf_plan::partition::{self, Unit};
 use tch::{Kind, Tensor};
 
+use super::merged_batch;
 use super::merged_forward::MergedForward;
 use super::micro_batches::Batching;
+use super::needed::{self, Needed};
+use super::outputs::{self, CallOutputs};
 use super::shares::Shares;
-use super::{merged_batch, outputs};
-use crate::expr::{Distributions, addresses};
+use crate::expr::{Distributions, Env, addresses};
 use crate::fault::{Fault, Result};
 use crate::frame::{Contents, Frame, Rollout, per_token};
+use crate::inspect;
 use crate::model::Model;
 use crate::setup::Setup;
-use crate::value::Shapes;
+use crate::value::{Routes, Shapes, Value, align};
 
-/// Runs a forward node with `model`, its copy of the weights. Per-token outputs go to the holders of their responses, the others to
-/// all ranks.
-pub fn forward(setup: &Setup, node: NodeId, forward: &Forward, model: &Model, frame: &mut Frame) -> Result<()> {
+/// The outputs of one call: per token on the holders of their responses, the others on all ranks.
+type CallResults = Vec<(ForwardOutput, ValueId, Tensor)>;
+
+/// Runs forward nodes of one mesh as a single call. `model` is their copy of the weights.
+pub fn forward(setup: &Setup, nodes: &[NodeId], model: &Model, frame: &mut Frame) -> Result<()> {
     let graph = setup.graph;
-    let groups = &model.groups;
-    let rollout = frame.input(graph, forward)?;
-    setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
+    let Some(first) = nodes.first() else { return Ok(()) };
+    let forwards = Vec::from_iter(nodes.iter().flat_map(|id| graph.dag.node(*id).kind.forwards()).cloned());
 
-    let results = compute((setup, node), forward, model, rollout, &frame.env.shapes)?;
+    let mut rollouts = vec![];
+    let mut needed = vec![];
+    for (id, forward) in nodes.iter().zip(&forwards) {
+        let rollout = frame.input(graph, forward)?;
+        setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
+        needed.push(needed::in_node(setup, *id, forward, frame, &*model.groups.all)?);
+        rollouts.push(rollout.clone());
+    }
+
+    let scorer = Scorer { setup, model, layout: setup.layout(*first) };
+    let results = scorer.compute(&forwards, &rollouts, &needed, &frame.env.shapes)?;
+    for (call, results) in results.into_iter().enumerate() {
+        bind(graph, &forwards[call], model, results, frame)?;
+        if inspect::is_due(setup, frame.iteration) {
+            scorer.fill_in_skipped(&forwards[call], &rollouts[call], &needed[call], &mut frame.env)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes the outputs of a call values of the program.
+fn bind(graph: &Graph, forward: &Forward, model: &Model, results: CallResults, frame: &mut Frame) -> Result<()> {
     for (output, id, result) in results {
         if output == ForwardOutput::Distribution {
             // The head is read later, when the model may have changed or left its device.
-            let is_stable = !graph.changes(forward.model) && groups.layout.offload.is_none();
+            let is_stable = !graph.changes(forward.model) && model.groups.layout.offload.is_none();
             let head = if is_stable { model.whole_head() } else { model.whole_head().copy() };
             let addresses = addresses(result.size()[0] as usize);
             let distributions = Distributions::new(result, &head, &model.config, forward);
@@ -69,8 +95,9 @@ pub fn rescore(
 
     let group = if responses.len() == rollout.infos.len() { rollout.group } else { 1 };
     let picked = rollout.pick(rollout.id, responses, group);
-    let (.., logp) = compute((setup, id), &forward, model, &picked, shapes)?.remove(0);
-    drop(picked);
+    let needed = Needed::all(&picked);
+    let scorer = Scorer { setup, model, layout: setup.layout(id) };
+    let (.., logp) = scorer.compute(&[forward], &[picked], &[needed], shapes)?.remove(0).remove(0);
 
     let mut logp = Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?.into_iter();
     for response in responses {
@@ -81,41 +108,93 @@ pub fn rescore(
     Ok(())
 }
 
-/// The outputs of a pass over a rollout, which the replicas divide among them.
-fn compute(
-    (setup, node): (&Setup, NodeId),
-    forward: &Forward,
-    model: &Model,
-    rollout: &Rollout,
-    shapes: &Shapes,
-) -> Result<Vec<(ForwardOutput, ValueId, Tensor)>> {
-    let groups = &model.groups;
-    let tokens = *setup.scoring_tokens.get().expect("the ranks agree on their sizes before any call");
-    let batching = Batching::scoring(model, &setup.layout(node), rollout, tokens);
-    let assigned = partition::partition(rollout, groups.layout.batch_shards(), batching.unit());
+/// A model that runs passes without a gradient. Its methods are collective over its mesh.
+pub(super) struct Scorer<'a> {
+    pub setup: &'a Setup<'a>,
+    pub model: &'a Model,
+    /// The call's own layout: its copy of the weights may have that of another call.
+    pub layout: Layout,
+}
 
-    let shares = Shares::new(groups);
-    let replays = setup.graph.own_sampling(forward).is_some_and(|sampling| sampling.replay_routing);
-    let rollout = if replays { rollout } else { &rollout.without_routing() };
-    let local = [shares.fetch(rollout, &assigned, Contents::Routing, shapes)?];
-    let all_prompts = [Vec::from_iter(0..rollout.prompts())];
-    let batch = &merged_batch::merge(std::slice::from_ref(forward), &local, &all_prompts)[0];
-    let (_, computed) = MergedForward::new((batch, &assigned), &local, model, batching)?.score(model)?.remove(0);
+impl Scorer<'_> {
+    /// Replaces the placeholders of skipped responses by real outputs, for a record. The other outputs keep their bits.
+    pub fn fill_in_skipped(&self, forward: &Forward, rollout: &Rollout, needed: &Needed, env: &mut Env) -> Result<()> {
+        let graph = self.setup.graph;
+        let Some(skipped) = needed.skipped(rollout) else { return Ok(()) };
+        let is_skipped = Value::from_bool(graph.rollout(forward.rollout).axes(), &skipped.responses, &env.shapes)?;
 
-    // Per-token outputs return to their holders. The others are zero outside this share, so a sum gathers them.
-    let routes = shares.to_holders(rollout, &assigned, &setup.program.sections);
-    let offsets = local[0].offsets();
-    let on_holders = |tensor| routes.rows(tensor, |r| offsets[r], |r| rollout.infos[r].tokens);
-    let among_shares = Shapes::default().among(Some(groups.batch.clone()));
-    let mut results = vec![];
-    for (output, id) in &forward.outputs {
-        let result = match (computed.states.as_ref(), computed.outputs.get(*output)) {
-            (Some(states), _) if *output == ForwardOutput::Distribution => on_holders(states)?,
-            (_, Some(tensor)) if per_token(*output) => on_holders(tensor)?,
-            (_, Some(tensor)) => among_shares.all_reduce(tensor, Combine::Sum),
-            (_, None) => continue,
-        };
-        results.push((*output, *id, result));
+        let results = self.compute(from_ref(forward), from_ref(rollout), &[skipped], &env.shapes)?.remove(0);
+        for (_, id, result) in results.into_iter().filter(|(output, ..)| *output != ForwardOutput::Distribution) {
+            let scored = outputs::value(graph, id, &result, &env.shapes)?;
+            let mask = align(&is_skipped, &scored.axes, &env.shapes)?;
+            let filled = scored.tensor()?.f_where_self(mask.flags()?, &env.values[&id].tensor()?)?;
+            env.values.insert(id, Value::num(scored.axes, &filled));
+        }
+        Ok(())
     }
-    Ok(results)
+
+    /// The outputs of each call. The replicas divide the responses among them.
+    fn compute(
+        &self,
+        forwards: &[Forward],
+        rollouts: &[Rollout],
+        needed: &[Needed],
+        shapes: &Shapes,
+    ) -> Result<Vec<CallResults>> {
+        let Scorer { setup, model, .. } = *self;
+        let shares = Shares::new(&model.groups);
+        let share_count = model.groups.layout.batch_shards();
+        let mut local = rollouts.to_vec();
+        let mut results = Vec::from_iter(forwards.iter().map(|_| vec![]));
+
+        for batch in merged_batch::merge(forwards, rollouts, needed, Unit::Response, model, shapes)? {
+            let batching = Batching::scoring(model, &self.layout, &batch, setup.sizes());
+            let assigned = partition::partition(&batch, share_count, batching.unit());
+
+            // A response outside the batch gets its placeholders from the share nearest to its holder.
+            let nearest =
+                |rollout: &Rollout| Vec::from_iter(rollout.infos.iter().map(|info| info.slot.holder(share_count)));
+            let mut by_call = Vec::from_iter(rollouts.iter().map(nearest));
+            for (response, share) in batch.responses.iter().zip(&assigned) {
+                by_call[response.call][response.index] = *share;
+            }
+
+            for &call in &batch.calls {
+                let replays = setup.graph.own_sampling(&forwards[call]).is_some_and(|sampling| sampling.replay_routing);
+                let rollout = if replays { &rollouts[call] } else { &rollouts[call].without_routing() };
+                let contents = if needed[call].responses.contains(&false) { Contents::Logp } else { Contents::Routing };
+                local[call] = shares.fetch(rollout, &by_call[call], contents, shapes)?;
+            }
+            for (call, computed) in MergedForward::new((&batch, &assigned), &local, model, batching)?.score(model)? {
+                let routes = shares.to_holders(&rollouts[call], &by_call[call], &setup.program.sections);
+                results[call] = self.gather(&forwards[call], &local[call], &computed, &routes)?;
+            }
+        }
+        Ok(results)
+    }
+
+    /// Returns per-token outputs to their holders. The others are zero outside this share, so a sum gathers them.
+    fn gather(
+        &self,
+        forward: &Forward,
+        local: &Rollout,
+        computed: &CallOutputs,
+        routes: &Routes,
+    ) -> Result<CallResults> {
+        let offsets = local.offsets();
+        let on_holders = |tensor| routes.rows(tensor, |r| offsets[r], |r| local.infos[r].tokens);
+        let among_shares = Shapes::default().among(Some(self.model.groups.batch.clone()));
+
+        let mut results = vec![];
+        for (output, id) in &forward.outputs {
+            let result = match (computed.states.as_ref(), computed.outputs.get(*output)) {
+                (Some(states), _) if *output == ForwardOutput::Distribution => on_holders(states)?,
+                (_, Some(tensor)) if per_token(*output) => on_holders(tensor)?,
+                (_, Some(tensor)) => among_shares.all_reduce(tensor, Combine::Sum),
+                (_, None) => continue,
+            };
+            results.push((*output, *id, result));
+        }
+        Ok(results)
+    }
 }

@@ -10,7 +10,7 @@ use rlhf_graph::diag::Code;
 use rlhf_graph::{Forward, ForwardOutput, Graph, Train};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::coupling::{Coupling, Terms};
-use rlhf_plan::micro_batch::Lengths;
+use rlhf_plan::micro_batch::{Ceilings, Lengths};
 use tch::{Kind, Tensor};
 
 use super::drift::{Drift, OwnSamples};
@@ -18,9 +18,10 @@ use super::local_loss::LocalLoss;
 use super::loss_health::LossHealth;
 use super::merged_forward::{ForwardOutputs, GradSource, MergedForward, OutputGradients};
 use super::micro_batches::Batching;
+use super::needed::{self, Needed};
 use super::shares::Shares;
 use super::step::{RoutingMetrics, Update};
-use super::{merged_batch, merged_forward, needed_rows, outputs};
+use super::{merged_batch, merged_forward, outputs};
 use crate::expr::{self, Distributions, Env, Tape, addresses};
 use crate::fault::{Fault, Result};
 use crate::frame::{Contents, Rollout, per_token};
@@ -35,10 +36,23 @@ pub fn forward_backward(
     model: &mut Model,
     micro_tokens: usize,
 ) -> Result<Update> {
+    let needed = needed::in_update(graph, train, env, rollouts, needed::factors_for(model))?;
+    let batching = Batching::training(model, micro_tokens, Ceilings::NONE, Coupling::of(graph, train));
+    accumulate_gradient(graph, train, env, rollouts, &needed, model, batching)
+}
+
+/// [`forward_backward`] on the responses that each forward call needs.
+pub(super) fn accumulate_gradient(
+    graph: &Graph,
+    train: &Train,
+    env: &mut Env,
+    rollouts: &[Rollout],
+    needed: &[Needed],
+    model: &mut Model,
+    batching: Batching,
+) -> Result<Update> {
     // Divide the responses among the replicas.
-    let needed = needed_rows::by_forward(graph, train, env, rollouts)?;
-    let batching = Batching::training(model, micro_tokens, Coupling::of(graph, train));
-    let batches = merged_batch::merge(&train.forwards, rollouts, &needed);
+    let batches = merged_batch::merge(&train.forwards, rollouts, needed, batching.unit(), model, &env.shapes)?;
     let share_count = model.groups.layout.batch_shards();
     let assigned = merged_batch::partition(
         (graph, &train.forwards, &env.shapes),
@@ -85,9 +99,9 @@ struct Loss<'a> {
     graph: &'a Graph,
     train: &'a Train,
     env: &'a mut Env,
-    /// By forward call: the responses of this rank's share, and the prompts that are computed.
+    /// By forward call: the responses of this rank's share, and those that are computed.
     rollouts: &'a [Rollout],
-    needed: Vec<Vec<usize>>,
+    needed: &'a [Needed],
 }
 
 /// Autograd leaves, by forward call and output.
@@ -98,9 +112,10 @@ impl Loss<'_> {
     fn is_separable(&self, passes: &[MergedForward]) -> bool {
         let rows = |pass: usize| self.graph.rollout(self.train.forwards[pass].rollout).rows;
         let has_prompt_per_row = |pass: usize| {
-            let prompts = [self.rollouts[pass].prompts(), self.needed[pass].len()];
             let count = self.env.shapes.length(rows(0));
-            rows(pass) == rows(0) && count.is_ok_and(|count| prompts == [count; 2])
+            rows(pass) == rows(0)
+                && count.is_ok_and(|count| self.rollouts[pass].prompts() == count)
+                && self.needed[pass].prompts == self.needed[0].prompts
         };
 
         // All ranks must evaluate these two kinds of loss together.

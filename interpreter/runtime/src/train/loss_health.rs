@@ -49,7 +49,7 @@ impl LossHealth {
             return Ok(health);
         }
 
-        let mut sums = ProbeSums { graph: graph.clone(), loss: train.loss };
+        let mut sums = ProbeSums { graph: graph.clone(), loss: train.loss, omits_zero_weights: false };
         let [zero, one] = [0.0, 1.0].map(|x| sums.number(x));
         for Clip { term, unclipped } in clips {
             let differs = sums.like(term, Op::Binary(Binary::Ne), vec![term, unclipped]);
@@ -58,6 +58,7 @@ impl LossHealth {
                 health.plus(LossHealth { clipping: sums.eval(term, [one, is_clipped], env)?, ..Default::default() });
         }
         if let Some(Regression { error, target }) = regression {
+            sums.omits_zero_weights = true;
             let [target_squared, error_squared] =
                 [target, error].map(|x| sums.like(x, Op::Binary(Binary::Mul), vec![x, x]));
             health.regression = sums.eval(error, [one, target, target_squared, error, error_squared], env)?;
@@ -166,6 +167,8 @@ fn unwrapped(graph: &Graph, mut id: ExprRef) -> ExprRef {
 struct ProbeSums {
     graph: Graph,
     loss: ExprRef,
+    /// Whether to leave out the elements with a factor of 0. A skipped response has no prediction, but its ratio counts as 1.
+    omits_zero_weights: bool,
 }
 
 impl ProbeSums {
@@ -189,6 +192,13 @@ impl ProbeSums {
                 _ if self.graph.expr(id).ty.elem == Elem::Bool => continue,
                 (Op::Select, _) => self.like(id, Op::Select, vec![args[0], branch(1), branch(2)]),
                 (Op::Binary(Binary::Mul), Some(mask)) => self.like(id, Op::Select, vec![mask, inner, zero]),
+                (Op::Binary(Binary::Mul), None) if self.omits_zero_weights => args
+                    .iter()
+                    .filter(|arg| !carried.contains_key(arg))
+                    .fold(self.broadcast(inner, id), |kept, weight| {
+                        let has_weight = self.like(id, Op::Binary(Binary::Ne), vec![*weight, zero]);
+                        self.like(id, Op::Select, vec![has_weight, kept, zero])
+                    }),
                 (Op::Unary(_) | Op::Binary(_) | Op::Clamp | Op::Stop, _) => self.broadcast(inner, id),
                 _ if !carried.contains_key(&args[0]) => continue,
                 (Op::Reduce { axes, biased, .. }, _) => {

@@ -8,12 +8,16 @@
 use std::collections::{BTreeMap, HashMap};
 
 use rlhf_graph::{Forward, Graph};
+use rlhf_plan::merged_calls::same_head;
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::{self, Unit};
+use rlhf_plan::prefixes::SharedPrefix;
 
+use super::needed::Needed;
 use super::outputs;
 use crate::fault::Result;
 use crate::frame::Rollout;
+use crate::model::Model;
 use crate::value::Shapes;
 
 /// The prompts of one or several forward calls, each with its responses of the first call, then of the next.
@@ -25,6 +29,8 @@ pub struct MergedBatch<'a> {
     pub responses: Vec<MergedResponse>,
     /// The tokens of each prompt.
     prompts: Vec<usize>,
+    /// The prefixes that each prompt shares with others in this model's passes.
+    prefixes: Vec<Vec<SharedPrefix>>,
     group: usize,
 }
 
@@ -37,28 +43,40 @@ pub struct MergedResponse {
     pub id: u64,
     /// Whether the pass computes anything for it.
     pub has_output: bool,
-    /// Tokens, the environment's included.
+    is_skipped: bool,
+    /// Tokens, the environment's included; 0 if it is skipped.
     length: usize,
 }
 
-/// Merges forward calls, given their rollouts and the prompts that each needs.
-pub fn merge<'a>(forwards: &'a [Forward], rollouts: &[Rollout], needed: &[Vec<usize>]) -> Vec<MergedBatch<'a>> {
+/// Merges forward calls, given their rollouts on the ranks of `shapes`, and what each needs. `skipped` is the smallest part
+/// that is left out. Collective.
+pub fn merge<'a>(
+    forwards: &'a [Forward],
+    rollouts: &[Rollout],
+    needed: &[Needed],
+    skipped: Unit,
+    model: &Model,
+    shapes: &Shapes,
+) -> Result<Vec<MergedBatch<'a>>> {
     let hashes = |call: usize| {
         let rollout = &rollouts[call];
-        needed[call].iter().map(move |p| rollout.infos[p * rollout.group].prompt_hash)
+        needed[call].prompts.iter().map(move |p| rollout.infos[p * rollout.group].prompt_hash)
     };
 
     let mut mergeable: Vec<Vec<usize>> = vec![];
     for (call, forward) in forwards.iter().enumerate() {
-        let can_merge_with =
-            |first: usize| outputs::same_head(&forwards[first], forward) && hashes(first).eq(hashes(call));
+        let can_merge_with = |first: usize| same_head(&forwards[first], forward) && hashes(first).eq(hashes(call));
         match mergeable.iter_mut().find(|set| can_merge_with(set[0])) {
             Some(set) => set.push(call),
             None => mergeable.push(vec![call]),
         }
     }
 
-    let batch = |calls: Vec<usize>| MergedBatch::new(&forwards[calls[0]], calls, rollouts, needed);
+    let batch = |calls: Vec<usize>| {
+        let first = calls[0];
+        let prefixes = if model.sharing().spans_prompts() { rollouts[first].shared_prefixes(shapes)? } else { vec![] };
+        Ok(MergedBatch::new(&forwards[first], calls, rollouts, needed, skipped, &prefixes))
+    };
     mergeable.into_iter().map(batch).collect()
 }
 
@@ -108,27 +126,45 @@ pub fn partition(
 }
 
 impl<'a> MergedBatch<'a> {
-    fn new(forward: &'a Forward, calls: Vec<usize>, rollouts: &[Rollout], needed: &[Vec<usize>]) -> Self {
-        let mut responses = vec![];
-        let mut prompts = vec![];
-        for prompt in 0..needed[calls[0]].len() {
-            let mut prompt_tokens = 0;
-            for &call in &calls {
-                for index in rollouts[call].responses_of(&needed[call][prompt..=prompt]) {
-                    let info = &rollouts[call].infos[index];
-                    prompt_tokens = prompt_tokens.max(info.prompt_tokens);
-                    responses.push(MergedResponse {
-                        call,
-                        index,
-                        id: info.id,
-                        has_output: info.tokens > 0 || outputs::has_output_per_response(forward),
-                        length: rollouts[call].response(index),
-                    });
-                }
+    /// `prefixes` are those of the first call's rollout.
+    fn new(
+        forward: &'a Forward,
+        calls: Vec<usize>,
+        rollouts: &[Rollout],
+        needed: &[Needed],
+        skipped: Unit,
+        prefixes: &[Vec<SharedPrefix>],
+    ) -> Self {
+        let first = calls[0];
+        let group = calls.iter().map(|call| rollouts[*call].group).sum();
+        let mut batch = MergedBatch { forward, group, calls, responses: vec![], prompts: vec![], prefixes: vec![] };
+
+        for (position, &prompt) in needed[first].prompts.iter().enumerate() {
+            let of_call = |&call: &usize| {
+                rollouts[call].responses_of(&needed[call].prompts[position..=position]).map(move |index| (call, index))
+            };
+            let members = Vec::from_iter(batch.calls.iter().flat_map(of_call));
+            if !members.iter().any(|&(call, index)| needed[call].responses[index]) {
+                continue;
             }
-            prompts.push(prompt_tokens);
+
+            let prompt_tokens = members.iter().map(|&(call, index)| rollouts[call].infos[index].prompt_tokens);
+            batch.prompts.extend(prompt_tokens.max());
+            batch.prefixes.push(prefixes.get(prompt).cloned().unwrap_or_default());
+            batch.responses.extend(members.into_iter().map(|(call, index)| {
+                let info = &rollouts[call].infos[index];
+                let is_skipped = skipped == Unit::Response && !needed[call].responses[index];
+                MergedResponse {
+                    call,
+                    index,
+                    id: info.id,
+                    has_output: !is_skipped && (info.tokens > 0 || outputs::has_output_per_response(forward)),
+                    is_skipped,
+                    length: if is_skipped { 0 } else { rollouts[call].response(index) },
+                }
+            }));
         }
-        MergedBatch { forward, group: calls.iter().map(|call| rollouts[*call].group).sum(), calls, responses, prompts }
+        batch
     }
 }
 
@@ -147,6 +183,14 @@ impl Lengths for MergedBatch<'_> {
 
     fn response(&self, response: usize) -> usize {
         self.responses[response].length
+    }
+
+    fn prefixes(&self, prompt: usize) -> &[SharedPrefix] {
+        &self.prefixes[prompt]
+    }
+
+    fn is_skipped(&self, response: usize) -> bool {
+        self.responses[response].is_skipped
     }
 }
 

@@ -97,12 +97,12 @@ impl<'a> MergedForward<'a> {
         model: &Model,
         batching: Batching,
     ) -> Result<MergedForward<'a>> {
-        let zeros = |call: &usize| (*call, CallOutputs::zeros(model, batch.forward, &rollouts[*call]));
+        let placeholders = |call: &usize| (*call, CallOutputs::placeholders(model, batch.forward, &rollouts[*call]));
         Ok(MergedForward {
             forward: batch.forward,
             split: ReplicaBatch::new((batch, assigned), rollouts, &model.groups, batching)?,
             saved: None,
-            outputs: batch.calls.iter().map(zeros).collect(),
+            outputs: batch.calls.iter().map(placeholders).collect(),
         })
     }
 

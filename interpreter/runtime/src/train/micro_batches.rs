@@ -4,7 +4,8 @@
 
 use rlhf_plan::coupling::Coupling;
 use rlhf_plan::layout::Layout;
-use rlhf_plan::micro_batch::{self, Budget, Lengths, Schedule};
+use rlhf_plan::memory_sizes::MemorySizes;
+use rlhf_plan::micro_batch::{self, Budget, Ceilings, Lengths, Schedule};
 use rlhf_plan::partition::Unit;
 
 use super::merged_batch::MergedBatch;
@@ -23,23 +24,28 @@ pub struct Batching {
 }
 
 impl Batching {
-    /// For training, with at most `tokens` in a micro-batch. A trained copy has the layout of its `train`.
-    pub fn training(model: &Model, tokens: usize, coupling: Coupling) -> Batching {
+    /// For training, with a budget of `tokens`. A trained copy has the layout of its `train`.
+    pub fn training(model: &Model, tokens: usize, ceilings: Ceilings, coupling: Coupling) -> Batching {
         let layout = &model.groups.layout;
         Batching {
             budget: Budget {
                 whole_groups: model.config.balance().is_some(),
-                ..Budget::of_training(layout, tokens.min(SIZES.training_tokens), coupling)
+                ..Budget::of_training(layout, tokens.min(SIZES.training_tokens), ceilings, coupling)
             },
             in_lockstep: model.trains_in_lockstep(),
         }
     }
 
-    /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
-    pub fn scoring(model: &Model, layout: &Layout, rows: &Rollout, tokens: usize) -> Batching {
+    /// For a call without a gradient.
+    pub fn scoring(model: &Model, layout: &Layout, rows: &impl Lengths, sizes: &MemorySizes) -> Batching {
         let longest_prompt = (0..rows.prompts()).map(|p| rows.prompt(p)).max().unwrap_or(0);
         Batching {
-            budget: Budget::of_scoring(layout, tokens.min(SIZES.scoring_tokens), longest_prompt),
+            budget: Budget::of_scoring(
+                layout,
+                sizes.scoring_tokens.min(SIZES.scoring_tokens),
+                sizes.ceilings,
+                longest_prompt,
+            ),
             in_lockstep: model.is_sharded() || model.exchanges_tokens(),
         }
     }
@@ -104,7 +110,7 @@ impl ReplicaBatch {
             micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }
 
-        micro_batches.iter().try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
+        schedule.micro_batches.iter().try_for_each(|responses| check_size(batch, responses, batching.budget))?;
         Ok(ReplicaBatch {
             micro_batches,
             max_micro_batches: schedule.most,
@@ -183,23 +189,21 @@ impl MicroBatch {
     pub fn slice(&self, call: usize) -> Option<&CallSlice> {
         self.slices.iter().find(|slice| slice.call == call)
     }
+}
 
-    /// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.
-    fn check(&self, budget: Budget) -> Result<()> {
-        let rows = &self.rows;
-        let tokens = rows.total();
-        let fits = match budget.prompts {
-            Some(max_prompts) => rows.prompts.len() <= max_prompts,
-            None => {
-                let is_one_group = budget.whole_groups && rows.prompts.len() == 1;
-                tokens <= budget.tokens.max(rows.prompt(0)) || rows.responses.len() == 1 || is_one_group
-            }
-        };
-        if fits {
-            return Ok(());
-        }
-        let message = format!("a micro-batch of {tokens} tokens exceeds its budget of {}", budget.tokens);
-        Err(Fault::internal(message))
+/// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.
+fn check_size(batch: &MergedBatch, responses: &[usize], budget: Budget) -> Result<()> {
+    let prompts = micro_batch::by_prompt(responses, batch.group()).count();
+    let tokens = micro_batch::distinct_tokens(batch, responses);
+    let limit = budget.tokens.max(budget.ceiling);
+    let fits = match budget.prompts {
+        Some(max_prompts) => prompts <= max_prompts,
+        None => tokens <= limit || responses.len() == 1 || (budget.whole_groups && prompts == 1),
+    };
+    if fits {
+        Ok(())
+    } else {
+        Err(Fault::internal(format!("a micro-batch of {tokens} tokens exceeds its limit of {limit}")))
     }
 }
 

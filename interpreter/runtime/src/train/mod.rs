@@ -12,7 +12,7 @@ pub(crate) mod metrics;
 mod micro_batches;
 mod minibatches;
 mod model_changes;
-mod needed_rows;
+mod needed;
 mod outputs;
 mod shares;
 mod step;
@@ -23,10 +23,10 @@ use rlhf_graph::diag::Code;
 use rlhf_graph::source::Span;
 use rlhf_graph::{ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Op, Train};
 use rlhf_kernels::philox;
+use rlhf_plan::coupling::Coupling;
 use rlhf_plan::job::Event;
-use rlhf_plan::memory_sizes::MemorySizes;
 
-use crate::expr::Env;
+use crate::expr::{Env, Factors};
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
 use crate::inspect::{self, InspectedBatch};
@@ -41,6 +41,7 @@ use evidence::Evidence;
 pub(crate) use evidence::record_on_mesh;
 pub(crate) use forward::{forward, rescore};
 pub use loss::forward_backward;
+use micro_batches::Batching;
 pub(crate) use model_changes::ModelChanges;
 pub(crate) use outputs::distribution;
 pub use step::{OptimizerStep, RoutingMetrics, Update, update};
@@ -57,10 +58,6 @@ const ZERO_GRAD: f64 = 1e-8;
 pub(crate) struct Trainer<'a> {
     setup: &'a Setup<'a>,
     stop: &'a Stop,
-    /// The maximum number of tokens in a micro-batch.
-    micro_tokens: usize,
-    /// Tokens above which a pass recomputes its activations.
-    recompute_above: usize,
     /// The record of the changes so far. Only this module adds to it.
     pub changes: ModelChanges,
     /// The iteration of each update that was skipped because it was not finite, by model.
@@ -73,12 +70,10 @@ pub(crate) struct Trainer<'a> {
 
 impl<'a> Trainer<'a> {
     /// `skipped` has the skipped updates of earlier starts.
-    pub fn new(setup: &'a Setup, stop: &'a Stop, sizes: &MemorySizes, skipped: BTreeMap<String, Vec<usize>>) -> Self {
+    pub fn new(setup: &'a Setup, stop: &'a Stop, skipped: BTreeMap<String, Vec<usize>>) -> Self {
         Trainer {
             setup,
             stop,
-            micro_tokens: sizes.pass_tokens,
-            recompute_above: sizes.recompute_above,
             changes: ModelChanges::default(),
             skipped,
             zero_grad_streak: 0,
@@ -102,6 +97,11 @@ impl<'a> Trainer<'a> {
         self.check_rollouts(train, frame)?;
 
         let can_hide_nan = inspect::has_real_values(self.setup) && !inspect::masked_in_updates(graph, train).is_empty();
+        let sizes = self.setup.sizes();
+        let batching = Batching::training(&local.model, sizes.pass_tokens, sizes.ceilings, Coupling::of(graph, train));
+        let factors =
+            if needed::skips_responses(self.setup) { needed::factors_for(&local.model) } else { Factors::Ignored };
+
         let mut updates: Vec<Update> = vec![];
         let mut attempts = 0;
         let mut has_empty_minibatch = false;
@@ -124,7 +124,7 @@ impl<'a> Trainer<'a> {
 
                 // An empty selection has no gradient, but Adam's momentum would still move the weights.
                 let (mut env, rollouts) = minibatches::select(graph, train, frame, minibatch)?;
-                if needed_rows::reads_nothing(graph, train, &env)? {
+                if needed::reads_nothing(graph, train, &env)? {
                     has_empty_minibatch = true;
                     continue;
                 }
@@ -132,10 +132,11 @@ impl<'a> Trainer<'a> {
                     continue;
                 };
 
-                local.model.recompute_above = self.recompute_above;
+                local.model.recompute_above = sizes.recompute_above;
                 let step = OptimizerStep { optimizer, lr, clip_norm: optim.clip_norm };
                 let model = &mut local.model;
-                let outcome = forward_backward(graph, train, &mut env, &rollouts, model, self.micro_tokens);
+                let needed = needed::in_update(graph, train, &env, &rollouts, factors)?;
+                let outcome = loss::accumulate_gradient(graph, train, &mut env, &rollouts, &needed, model, batching);
                 attempts += 1;
 
                 let evidence = Evidence {
@@ -145,6 +146,7 @@ impl<'a> Trainer<'a> {
                     rows: minibatch,
                     number: attempts,
                     env: &env,
+                    needed: &needed,
                     can_hide_nan,
                 };
                 let Some(update) = self.check_and_step(outcome, step, model, &evidence, node.span)? else {
@@ -297,7 +299,7 @@ impl<'a> Trainer<'a> {
 
         let has_outputs = outcome.as_ref().err().is_none_or(|fault| fault.diagnostic.code == Code::NotFinite);
         if has_outputs {
-            evidence.check_assertions(&model.groups)?;
+            evidence.check_assertions(model)?;
         }
         if outcome.is_ok() {
             evidence.warn_of_hidden_nan(&model.groups)?;
@@ -306,7 +308,7 @@ impl<'a> Trainer<'a> {
         // The record comes before the step, since a loss over the vocabulary reads the LM head again.
         let is_inspected = evidence.number == 1 && inspect::is_due(self.setup, iteration);
         if is_inspected && outcome.is_ok() {
-            evidence.record(&evidence.on_holders(&model.groups)?, &model.groups, None)?;
+            evidence.record(model, None)?;
         }
 
         let applied = outcome.and_then(|update| {
@@ -330,7 +332,7 @@ impl<'a> Trainer<'a> {
             // A run may skip many updates. The first is recorded, and the one that ends the run.
             let skipped = self.skipped.get(name).map_or(0, Vec::len);
             if is_inspected || skipped == 0 || skipped >= self.setup.job.skip_non_finite {
-                evidence.record(&update, &model.groups, Some(&failure))?;
+                evidence.record(model, Some(&failure))?;
             }
             fault = failure.fault;
         }

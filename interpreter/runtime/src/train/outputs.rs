@@ -19,7 +19,7 @@ use crate::value::{Shapes, Value};
 pub struct Outputs(Vec<(ForwardOutput, Tensor)>);
 
 /// A replica's outputs of one forward call. Per-token outputs cover the tokens that it holds, the others all responses.
-/// Entries that it has not computed are 0.
+/// Entries that it has not computed are [placeholders](placeholder).
 #[derive(Debug)]
 pub struct CallOutputs {
     pub outputs: Outputs,
@@ -31,12 +31,9 @@ pub struct CallOutputs {
 
 impl CallOutputs {
     /// The outputs before any pass, for the responses of a rollout that this rank holds.
-    pub fn zeros(model: &Model, forward: &Forward, rollout: &Rollout) -> CallOutputs {
+    pub fn placeholders(model: &Model, forward: &Forward, rollout: &Rollout) -> CallOutputs {
         let tokens = rollout.own().map(|(_, response)| response.tokens.len() as i64).sum::<i64>();
-        let zeros = |output| {
-            let count = if per_token(output) { tokens } else { rollout.infos.len() as i64 };
-            (output, Tensor::zeros([count], (model.dtype().wide().kind(), Device::Cpu)))
-        };
+        let with_placeholder = |output| (output, placeholder(output, rollout, model.dtype().wide().kind()));
         let outputs = match RequestedHead::of(forward) {
             RequestedHead::Language { entropy: false } => vec![ForwardOutput::Logp],
             RequestedHead::Language { entropy: true } => {
@@ -47,7 +44,7 @@ impl CallOutputs {
 
         let options = (model.dtype().kind(), model.device());
         CallOutputs {
-            outputs: Outputs(outputs.into_iter().map(zeros).collect()),
+            outputs: Outputs(outputs.into_iter().map(with_placeholder).collect()),
             states: distribution(forward).map(|_| Tensor::zeros([tokens, model.config.hidden as i64], options)),
             is_computed: Tensor::zeros([tokens], (Kind::Bool, Device::Cpu)),
         }
@@ -119,6 +116,16 @@ impl Outputs {
 /// An output as a value over the axes that the program gives it. It stays in the autograd graph.
 pub fn value(graph: &Graph, id: ValueId, tensor: &Tensor, shapes: &Shapes) -> Result<Value> {
     Value::reshaped(&graph.value(id).ty.axes, tensor, shapes)
+}
+
+/// The value of an output where it is not computed: 0, or the sampled log-probabilities, so that importance ratios are 1.
+pub fn placeholder(output: ForwardOutput, rollout: &Rollout, kind: Kind) -> Tensor {
+    if output == ForwardOutput::Logp && rollout.own().all(|(_, response)| response.logp.len() == response.tokens.len())
+    {
+        return rollout.logp().to_kind(kind);
+    }
+    let tokens = rollout.own().map(|(_, response)| response.tokens.len()).sum();
+    Tensor::zeros([if per_token(output) { tokens } else { rollout.infos.len() } as i64], (kind, Device::Cpu))
 }
 
 /// The value that stands for a call's distributions, if it requests them.
@@ -276,11 +283,6 @@ impl RequestedHead {
             (true, true) => RequestedHead::Scalar(ValuedStates::All),
         }
     }
-}
-
-/// Whether two calls request the same outputs of the same distribution.
-pub fn same_head(a: &Forward, b: &Forward) -> bool {
-    (a.temperature, a.truncation) == (b.temperature, b.truncation) && requested(a) == requested(b)
 }
 
 /// The outputs that a call requests.

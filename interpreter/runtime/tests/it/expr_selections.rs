@@ -3,7 +3,7 @@
 
 use rlhf_lang::graph::{Axis, AxisId, AxisSize, Elem, Op, Reduce};
 use rlhf_lang::source::Span;
-use rlhf_runtime::expr::{Env, demand, eval, eval_kept};
+use rlhf_runtime::expr::{Demand, Env, Factors, ResponseMask, eval, eval_kept};
 use rlhf_runtime::value::{Data, Value};
 use tch::Tensor;
 
@@ -182,7 +182,10 @@ fn reduction_over_a_subset_needs_only_the_selected_rows() {
     let sum = builder.reduce(Reduce::Sum, subset, &[D, G, OF_D]);
     env.settle(&builder.graph).expect("the condition is known");
 
-    let rows_read = demand(&builder.graph, &[sum], B, &env.shapes).expect("sound");
-    assert_eq!(rows_read[&builder.id("x")], [true, false, true, false]);
-    assert!(!rows_read.contains_key(&builder.id("r")), "the condition is known already");
+    env.values.remove(&builder.id("x"));
+    let mut demand = Demand::new(&builder.graph, &env, Factors::Ignored);
+    demand.add(&[sum], &ResponseMask::All, &ResponseMask::All).expect("sound");
+    let rows_read = |name| demand.of(builder.id(name)).flags(&[B], &env.shapes).expect("sound");
+    assert_eq!(rows_read("x"), [true, false, true, false]);
+    assert_eq!(rows_read("r"), [false; 4], "the condition is known already");
 }

@@ -23,6 +23,7 @@ use crate::ops::embedding::EmbeddingLookup;
 use crate::ops::linear::{GradBuffer, Linear, Weight};
 use crate::ops::moe::{self, SavedMoe};
 use crate::ops::rope::RopeTables;
+use crate::ops::router::Multiplicity;
 use crate::ops::unfold::{PackedUnfold, Predecessors};
 use crate::ops::{Mode, biased, expect_kernel, mlp, norm};
 use crate::parallel::expert_parallel::ExpertReplicas;
@@ -55,8 +56,8 @@ pub struct TrainExecutor {
     tensor_ops: TensorOps,
     /// The tokens whose outputs are read. The last block computes no others.
     read: Option<Tensor>,
-    /// The tokens that count in the router's statistics: those that are not [`Packed::repeated`]. `None` means all.
-    counted: Option<Tensor>,
+    /// The weights of the tokens in the router's statistics, unless all are 1.
+    multiplicity: Option<Multiplicity>,
     shard: Option<TokenShard>,
     sampled_routing: Option<SampledRouting>,
 }
@@ -173,10 +174,7 @@ impl TrainExecutor {
             unfolds,
             tensor_ops: TensorOps::new(model.flat.kind(), inputs),
             read: None,
-            counted: (!packed.repeated.is_empty()).then(|| {
-                let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is_repeated)| !**is_repeated);
-                Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token))).to_device(model.device())
-            }),
+            multiplicity: model.config.routing.as_ref().and_then(|_| Multiplicity::of(&packed.multiplicity, device)),
             shard: packed.shard.clone(),
             sampled_routing: SampledRouting::new(model, &packed.routing),
         }
@@ -483,7 +481,7 @@ impl TrainExecutor {
 
                 let (partial, saved) = moe::forward(op, params, &x, routes, self.expert_replicas(op, &x));
                 if let Some(stats) = &mut observers.router_stats {
-                    stats.add(&op.router, &saved.routes, self.counted.as_ref());
+                    stats.add(&op.router, &saved.routes, self.multiplicity.as_ref());
                 }
                 let sum = add_to_residual(block, params, self.tp.reduce(partial), residual);
                 (sum, SavedOutput::Moe(Box::new(saved)))

@@ -20,6 +20,7 @@ use crate::ops::Mode;
 use crate::ops::linear::{GradBuffer, Weight};
 use crate::ops::rope::RopeTables;
 use crate::parallel::context_parallel::ContextParallel;
+use crate::sizes::SIZES;
 use crate::{Model, PrefixSharing};
 use blocks::BlockAttention;
 use efficient::EfficientAttention;
@@ -248,9 +249,9 @@ impl PackedAttention {
 impl Model {
     /// Which prefixes the sequences of a pass share. By default any common prefix is computed once, with these limits:
     ///
-    /// * A gated DeltaNet passes its state on only at the end of a branch, so it shares only entire prompts.
-    /// * A GPU without FlashAttention copies the prefix of each branch, so it does the same.
-    /// * An MoE shares no response tokens, since its load-balancing loss counts the tokens of every response.
+    /// * An MoE shares no response tokens, since each has its own routing record. A load-balancing loss reads every prompt.
+    /// * A gated DeltaNet computes its branches depth by depth, so it shares no response tokens either.
+    /// * Nor does a GPU without FlashAttention, which copies the prefix of each branch.
     pub fn sharing(&self) -> PrefixSharing {
         let config = &self.config;
         let kind = self.flat.kind();
@@ -259,12 +260,10 @@ impl Model {
         let has_tree_attention =
             device == Device::Cpu || head_dims.iter().all(|dim| has_flash(config.attention_cap, *dim, kind, device));
 
-        // A balance loss depends on which tokens are shared, so the device must not decide that.
-        let is_limited_by_device = !has_tree_attention && config.balance().is_none();
-        if config.delta.is_some() || is_limited_by_device {
-            PrefixSharing::Prompts
-        } else if config.routing.is_some() {
-            PrefixSharing::Threads
+        if config.balance().is_some() || SIZES.is_exhaustive {
+            if config.delta.is_some() { PrefixSharing::Prompts } else { PrefixSharing::Threads }
+        } else if config.delta.is_some() || config.routing.is_some() || !has_tree_attention {
+            PrefixSharing::PromptPrefixes
         } else {
             PrefixSharing::Prefixes
         }

@@ -16,6 +16,7 @@ use crate::estimate::simulate::{self, Calls, Times};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh};
 use crate::logits::LogitsExchange;
+use crate::micro_batch::Ceilings;
 
 // Work is counted in scheduled calls. These weights are roughly in proportion to CPU time.
 
@@ -34,8 +35,8 @@ pub struct Prices<'c> {
     calls: &'c Calls<'c>,
     capacity: Capacity,
     plans: Memo<Vec<Mesh>, Result<f64, Lack>>,
-    /// Times by call, mesh, tokens of a pass and exchange of logits.
-    seconds: Memo<(usize, Mesh, usize, LogitsExchange), f64>,
+    /// Times by call, mesh, tokens and ceilings of a pass, and exchange of logits.
+    seconds: Memo<(usize, Mesh, usize, Ceilings, LogitsExchange), f64>,
     least_seconds: Memo<(usize, Mesh), f64>,
     reshard_seconds: Memo<(ModelId, Mesh, Mesh), f64>,
     /// The divisions of rows that have been paid for. `calls` memoises them across searches, which must not affect this one.
@@ -120,7 +121,10 @@ impl<'c> Prices<'c> {
     /// The budgets of a call on a mesh, where memory allows passes of `tokens`. A pipeline scores in passes of the default size.
     fn budgets(&self, mesh: &Mesh, tokens: usize) -> PassTokens {
         let scoring = if mesh.layout.pp == 1 { tokens } else { SCORING_TOKENS as usize };
-        PassTokens { training: tokens, scoring: self.calls.chooses_scoring_tokens().then_some(scoring) }
+        PassTokens {
+            scoring: self.calls.chooses_scoring_tokens().then_some(scoring),
+            ..PassTokens::of_training(tokens)
+        }
     }
 
     /// Seconds of a call with these budgets.
@@ -137,9 +141,16 @@ impl<'c> Prices<'c> {
             (Work::Score(..), None) => tokens.scoring.unwrap_or(0),
             _ => 0,
         };
+        let ceilings = match calls.grown_tokens(index, &layout, tokens.training) {
+            Some(grown) if call.trains() && grown > tokens.ceilings.kept => Ceilings { scoring: 0, ..tokens.ceilings },
+            Some(grown) if !call.trains() && grown > tokens.ceilings.scoring => {
+                Ceilings { kept: 0, recomputed: 0, ..tokens.ceilings }
+            }
+            _ => Ceilings::UNLIMITED,
+        };
         let logits = if calls.exchanges_logits(call, &mesh) { logits } else { LogitsExchange::default() };
 
-        *self.seconds.borrow_mut().entry((index, mesh, pass_tokens, logits)).or_insert_with(|| {
+        *self.seconds.borrow_mut().entry((index, mesh, pass_tokens, ceilings, logits)).or_insert_with(|| {
             let division =
                 ([index, layout.batch_shards(), layout.pp, pass_tokens * layout.cp], layout.micro.or(layout.decode));
             if self.divisions.borrow_mut().insert(division, ()).is_none() {
@@ -148,7 +159,7 @@ impl<'c> Prices<'c> {
                 self.charge(calls.rows(index).priced_responses() / replicas * RESPONSE_WORK);
             }
             self.charge(ESTIMATE_WORK);
-            calls.seconds(index, &mesh, tokens, logits)
+            calls.seconds(index, &mesh, PassTokens { ceilings, ..tokens }, logits)
         })
     }
 }

@@ -150,6 +150,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
                 needs: vec![],
                 late: crate::copies::samples_late(graph, graph.dag.node(id)) && graph.changes(model),
                 follows: None,
+                leader: None,
             },
             similar_call: similar_node.and_then(|node| step.iter().position(|call| call.node == node)),
             standalone_mesh: placement::mesh(&graph.dag.node(id).kind, 0, layout),
@@ -304,7 +305,8 @@ impl Calls<'_> {
             }
 
             let longest_row = self.longest_row_bytes(call, &mesh.layout, || self.headroom(ranges, &need));
-            need.activations = need.activations.max(longest_row);
+            let grown = self.grown_pass_bytes(index, &mesh.layout, || self.headroom(ranges, &need));
+            need.activations = need.activations.max(longest_row).max(grown);
             if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host() {
                 let state = copy.map_or(0, |c| weights[c].offloaded.optimizer);
                 need.activations = need.activations.max(state.min(memory::OPTIMIZER_BUCKETS));
