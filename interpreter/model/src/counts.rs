@@ -51,6 +51,11 @@ pub fn forward_pass(tokens: usize) -> PayloadScope {
     sending(Payload::Activations)
 }
 
+/// Counts tokens that go through the layers.
+pub fn computed(tokens: usize) {
+    add(|counts| counts.computed_tokens += tokens as u64);
+}
+
 /// Counts bytes that were sent in the current scope.
 pub fn sent(bytes: u64) {
     add(|counts| match PAYLOAD.get() {

@@ -36,6 +36,18 @@ pub struct Counts {
     /// Images that went through a vision tower.
     #[serde(default)]
     pub tower_passes: u64,
+    /// Tokens that went through the rank's layers in forward passes, prefills and decode steps, after all sharing.
+    #[serde(default)]
+    pub computed_tokens: u64,
+}
+
+/// The tokens of a model call in one iteration, over all ranks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallTokens {
+    /// Every response with its own copy of the prompt, once per epoch of a `train`.
+    pub batch: u64,
+    /// The tokens that went through the model. Recomputed activations do not count again.
+    pub computed: u64,
 }
 
 /// The counts of one rank since the run last started or resumed.
@@ -72,6 +84,7 @@ impl Counts {
             text_tokens: f(self.text_tokens, other.text_tokens),
             decode_steps: f(self.decode_steps, other.decode_steps),
             batches_in_flight: f(self.batches_in_flight, other.batches_in_flight),
+            computed_tokens: f(self.computed_tokens, other.computed_tokens),
             tower_passes: f(self.tower_passes, other.tower_passes),
         }
     }

@@ -16,6 +16,7 @@ use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Dtype, Graph, Rounding};
 use serde::{Deserialize, Serialize};
 
+use crate::counts::CallTokens;
 use crate::doctor::{Fallbacks, Finding, System};
 use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
@@ -594,6 +595,9 @@ pub struct Report {
     /// The metrics of each source, if the rows have several: an evaluation's means over rows, or the step's `reward`.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub sources: IndexMap<String, IndexMap<String, f64>>,
+    /// The tokens of the step's model calls, by call. Absent in evaluations.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub tokens: IndexMap<String, CallTokens>,
 }
 
 impl Report {

@@ -35,6 +35,7 @@ mod summary;
 mod sweep;
 mod text;
 mod timeline;
+mod tokens;
 mod variant;
 
 pub use batch::batch_text;

@@ -13,7 +13,7 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{batch, calls, curve, diagnostics, health, held_out, history, inputs, recorded, results, timeline};
+use crate::{batch, calls, curve, diagnostics, health, held_out, history, inputs, recorded, results, timeline, tokens};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -41,6 +41,7 @@ pub fn report_page(run: &Run) -> String {
         first_row(&run.first_row),
         memory(run),
         timing(run),
+        tokens::section(&run.steps),
         run.forecast.as_ref().map_or_else(String::new, document::place),
         document::graph(&run.graph),
     ];

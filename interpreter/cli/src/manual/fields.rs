@@ -38,6 +38,7 @@ fn manual_documents_every_metrics_field() {
     // Every field is spelled out, with a value that is serialized, so that a new one does not compile until it is added here.
     let report = Report {
         sources: [("aime".into(), Default::default())].into(),
+        tokens: [("roll".into(), Default::default())].into(),
         iteration: 1,
         metrics: [].into(),
         seconds: [].into(),

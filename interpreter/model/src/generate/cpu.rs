@@ -42,6 +42,7 @@ impl<'m> CpuBackend<'m> {
 
     fn forward(&mut self, tokens: &[u32], places: &[TokenSlot], images: &ImageRows) -> Result<()> {
         crate::fault::heartbeat();
+        crate::counts::computed(tokens.len());
         self.executor.forward(tokens, places, images)
     }
 

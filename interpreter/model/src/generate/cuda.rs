@@ -254,6 +254,7 @@ impl Backend for CudaBackend<'_> {
 
     fn step(&mut self, step: &DecodeStep, mut selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("decode round");
+        crate::counts::computed(step.tokens.len() * step.repeats);
         self.layout.advance(&mut self.slots.pages, &Growth::of_steps(&step.places, step.repeats));
         self.allocate()?;
         begin_states(&mut self.states, &step.places);

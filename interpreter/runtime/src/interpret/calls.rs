@@ -12,7 +12,7 @@ use super::Rank;
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::sizes::SIZES;
-use crate::{device, events, expr, rollout, train};
+use crate::{counts, device, events, expr, rollout, train};
 
 impl Rank<'_> {
     /// Runs one node. Failures point at its statement.
@@ -32,7 +32,9 @@ impl Rank<'_> {
 
         let _range = nvtx::range(&format!("call {}", node.name));
         guarded(|| {
+            let earlier_tokens = counts::total().computed_tokens;
             self.dispatch(id, node, frame)?;
+            self.tokens.add(self.setup, id, counts::total().computed_tokens - earlier_tokens, frame)?;
             self.compare_collectives(id, node)?;
             if is_local {
                 device::settle(self.setup.device)?

@@ -1,4 +1,4 @@
-//! The end of an iteration: the ranks sum their tallies (bytes of weights moved, requests to save), and rank 0 reports.
+//! The end of an iteration: the ranks sum their tallies (bytes of weights moved, requests to save, tokens), and rank 0 reports.
 //!
 //! An iteration is *open* from its start until the rank *closes* it: the rank waits for the tallies of all others,
 //! which show that they have finished the iteration too.
@@ -10,7 +10,9 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use indexmap::IndexMap;
 use rlhf_comm::Combine;
+use rlhf_plan::counts::CallTokens;
 use rlhf_plan::job::Event;
 use tch::Tensor;
 
@@ -34,8 +36,16 @@ pub struct OpenIteration {
     pub summary: Option<Summary>,
     /// This rank's tally, if it was sent without waiting for the others'.
     pub announced: Option<Tensor>,
-    /// Bytes of weights that all ranks have moved; 0 until the tallies are summed.
-    pub moved_bytes: u64,
+    /// Empty until the tallies are summed.
+    pub totals: Totals,
+}
+
+/// The work of all ranks since their last tallies.
+#[derive(Default)]
+pub struct Totals {
+    /// Bytes of weights that they have moved.
+    moved_bytes: u64,
+    tokens: IndexMap<String, CallTokens>,
 }
 
 /// The most recently started iteration. `open` must not be empty.
@@ -45,12 +55,11 @@ pub fn newest(open: &mut VecDeque<OpenIteration>) -> &mut OpenIteration {
 }
 
 impl Rank<'_> {
-    /// Agrees with the other ranks whether it is time to save. Returns the bytes of weights that all ranks have
-    /// moved since the last time.
-    fn all_reduce_tally(&mut self) -> Result<u64> {
+    /// Agrees with the other ranks whether it is time to save.
+    fn all_reduce_tally(&mut self) -> Result<Totals> {
         let tally = self.tally();
         self.comm.all().all_reduce(&tally, Combine::Sum)?;
-        Ok(self.apply_tally(&tally))
+        self.apply_tally(&tally)
     }
 
     /// Sends this rank's tally to all others, and waits for none.
@@ -65,11 +74,11 @@ impl Rank<'_> {
         Ok(tally)
     }
 
-    /// Receives the others' tallies after [`Rank::announce`]. Returns the bytes of weights that all ranks have moved.
-    fn receive_tallies(&mut self, announced: Tensor) -> Result<u64> {
+    /// Receives the others' tallies after [`Rank::announce`].
+    fn receive_tallies(&mut self, announced: Tensor) -> Result<Totals> {
         let mut sum = announced;
         if self.comm.messages().is_fake() {
-            return Ok(self.apply_tally(&sum));
+            return self.apply_tally(&sum);
         }
         for other in self.other_ranks() {
             let parcel = guarded(|| self.comm.messages().receive(Topic::End, other))?;
@@ -77,21 +86,23 @@ impl Rank<'_> {
             // Not in place: this rank's tally may still be in flight.
             sum = &sum + tally.ok_or_else(|| Fault::internal("a rank has sent an empty report"))?;
         }
-        Ok(self.apply_tally(&sum))
+        self.apply_tally(&sum)
     }
 
     /// This rank's tally: the bytes of weights that it has moved since the last tally, whether it asks to save the
-    /// models, and whether it asks to save the resume state.
+    /// models, whether it asks to save the resume state, and its tokens.
     fn tally(&mut self) -> Tensor {
         let [models, state] = self.saver.requests();
-        Tensor::from_slice(&[self.copies.take_moved() as i64, models.into(), state.into()])
+        let leading = [self.copies.take_moved() as i64, models.into(), state.into()];
+        Tensor::from_slice(&Vec::from_iter(leading.into_iter().chain(self.tokens.take())))
     }
 
-    /// Applies the sum of all ranks' tallies. Returns the bytes that they moved.
-    fn apply_tally(&mut self, sum: &Tensor) -> u64 {
+    /// Applies the sum of all ranks' tallies.
+    fn apply_tally(&mut self, sum: &Tensor) -> Result<Totals> {
         let [moved_bytes, model_requests, state_requests] = [0, 1, 2].map(|i| sum.int64_value(&[i]));
         self.saver.agreed([model_requests > 0, state_requests > 0]);
-        moved_bytes as u64
+        let tokens = self.tokens.named(self.setup.graph, &Vec::<i64>::try_from(sum)?[3..]);
+        Ok(Totals { moved_bytes: moved_bytes as u64, tokens })
     }
 
     fn other_ranks(&self) -> Vec<usize> {
@@ -111,7 +122,7 @@ impl Rank<'_> {
 
         let iteration = oldest.frame.iteration;
         self.timeline.gather(iteration, self.comm.messages())?;
-        oldest.moved_bytes = match oldest.announced.take() {
+        oldest.totals = match oldest.announced.take() {
             Some(announced) => self.receive_tallies(announced)?,
             None => self.all_reduce_tally()?,
         };
@@ -134,9 +145,9 @@ impl Rank<'_> {
     /// Reports an iteration that all ranks have finished. Only rank 0 has the program's metrics.
     /// If the `next` iteration has begun, the reported time ends at its start.
     pub fn report(&mut self, mut ended: OpenIteration, next: Option<&OpenIteration>) -> Result<()> {
-        let moved_bytes = match ended.announced.take() {
+        let totals = match ended.announced.take() {
             Some(announced) => self.receive_tallies(announced)?,
-            None => ended.moved_bytes,
+            None => ended.totals,
         };
         let mut frame = ended.frame;
         let has_fake_peers = self.setup.job.only_rank.is_some();
@@ -155,7 +166,8 @@ impl Rank<'_> {
         self.saver.log_samples(&samples, &lengths);
 
         report.seconds.extend(frame.seconds);
-        report.moved_bytes = moved_bytes;
+        report.moved_bytes = totals.moved_bytes;
+        report.tokens = totals.tokens;
         report.total_seconds = (next.map_or_else(Instant::now, |next| next.start) - ended.start).as_secs_f64();
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.read(&mut report);

@@ -3,6 +3,7 @@
 //! `run` loads the models and saves them at the end; `training_loop` iterates, reports, evaluates and saves; `iterate` takes a
 //! batch; `run_list` walks this rank's instructions; `execute` does one. `calls.rs` hands each kind of call to its owner.
 
+mod call_tokens;
 mod calls;
 mod constant_rewards;
 mod drawn_rows;
@@ -51,9 +52,10 @@ use crate::timeline::Timeline;
 use crate::train::Trainer;
 use crate::watchdog::{WatchLimits, Watchdog};
 use crate::{device, events};
+use call_tokens::TokenTally;
 use constant_rewards::ConstantRewards;
 use gpu_usage::GpuUsage;
-use iteration_end::{OpenIteration, newest};
+use iteration_end::{OpenIteration, Totals, newest};
 use ledger::Ledger;
 use schedule::Schedule;
 use truncation::TruncationCounts;
@@ -72,6 +74,7 @@ struct Rank<'a> {
     /// Present on rank 0, if it has a GPU.
     gpu_usage: Option<GpuUsage>,
     ledger: Ledger,
+    tokens: TokenTally,
     timeline: Timeline<'a>,
     truncation: TruncationCounts,
     constant_rewards: ConstantRewards,
@@ -203,7 +206,14 @@ impl Rank<'_> {
         let mut position = before.clone();
         let frame = self.schedule.step_frame(iteration, &mut position, None)?;
         self.timeline.end_in_step("read batch");
-        open.push_back(OpenIteration { frame, before, start, summary: None, announced: None, moved_bytes: 0 });
+        open.push_back(OpenIteration {
+            frame,
+            before,
+            start,
+            summary: None,
+            announced: None,
+            totals: Totals::default(),
+        });
 
         let current = newest(open);
         self.refresh_prefetched(&mut current.frame)?;

@@ -12,6 +12,7 @@ use rlhf_text::TextOrChatRef;
 use tch::Device;
 
 use super::Rank;
+use super::call_tokens::TokenTally;
 use super::constant_rewards::ConstantRewards;
 use super::gpu_usage::GpuUsage;
 use super::ledger::Ledger;
@@ -143,6 +144,7 @@ impl<'a> Rank<'a> {
         // Only now is it certain that changed code will run.
         writers.restart_best()?;
         Ok(Rank {
+            tokens: TokenTally::new(setup.graph),
             rewards: Rewards::new(setup, rewards),
             setup,
             watchdog,
