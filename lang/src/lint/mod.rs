@@ -182,6 +182,7 @@ rules! {
     FailedExample l017_failed_example: Outside,
     GuessedSecret l018_guessed_secret: Outside,
     AmbiguousInput l019_ambiguous_input: Outside,
+    MetricOnlyCall l020_metric_only_call: Compiler,
     UnanchoredPolicy m101_unanchored_policy: Graph(check),
     VersionMixup m102_version_mixup: Graph(check),
     TemperatureMismatch m103_temperature_mismatch: Graph(check),

@@ -12,9 +12,15 @@ use super::inspection::{KeptIds, keep_bindings};
 
 /// The inputs of a node or a metric.
 #[derive(Default)]
-struct Reads {
-    values: BTreeSet<ValueId>,
-    rollouts: BTreeSet<RolloutId>,
+pub(super) struct Reads {
+    pub values: BTreeSet<ValueId>,
+    pub rollouts: BTreeSet<RolloutId>,
+}
+
+impl Reads {
+    pub fn overlaps(&self, other: &Reads) -> bool {
+        !self.values.is_disjoint(&other.values) || !self.rollouts.is_disjoint(&other.rollouts)
+    }
 }
 
 impl Sema<'_> {
@@ -81,7 +87,7 @@ fn assign_tokenizers(nodes: &mut [Node], graph: &Graph) {
 }
 
 /// Marks nodes that a `train` or a metric needs, and drops their outputs that nothing reads.
-fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
+pub(super) fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
     let mut reads = Reads::default();
     let evals = graph.evals.iter().flat_map(|e| &e.metrics);
     for metric in graph.metrics.iter().chain(evals) {
@@ -143,7 +149,7 @@ fn asserted_values(graph: &Graph) -> BTreeSet<ValueId> {
     reads.values
 }
 
-fn add_node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
+pub(super) fn add_node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
     for e in kind.exprs() {
         add_expr_reads(graph, e, reads);
     }
@@ -160,7 +166,7 @@ fn add_node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
 }
 
 /// Adds the values an expression reads, and the rollouts whose lengths it needs.
-fn add_expr_reads(graph: &Graph, root: ExprRef, reads: &mut Reads) {
+pub(super) fn add_expr_reads(graph: &Graph, root: ExprRef, reads: &mut Reads) {
     let mut pending = vec![root];
     let mut seen = BTreeSet::new();
     while let Some(id) = pending.pop() {

@@ -57,6 +57,7 @@ impl Sema<'_> {
         self.evaluate_measure();
         self.settle_intervals();
         self.note_rewards_in_data();
+        self.review_metric_calls();
 
         self.report_unknown_params();
         self.warn_unused_task_items();

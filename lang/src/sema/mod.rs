@@ -28,6 +28,7 @@ mod keyed;
 mod latest;
 pub(crate) mod loss_terms;
 mod member;
+mod metric_calls;
 mod model;
 mod module;
 mod names;

@@ -378,7 +378,8 @@ fn check(
     // A missing checkpoint is resolved again before the launch, and is an error then.
     let is_deferred =
         |diagnostic: &Diagnostic| diagnostic.code == Code::NoCheckpoint && diagnostic.level == Level::Warning;
-    diagnostics.retain(|diagnostic| diagnostic.level != Level::Hint && !is_deferred(diagnostic));
+    let is_shown = |diagnostic: &Diagnostic| diagnostic.level != Level::Hint || diagnostic.code == Code::MetricOnlyCall;
+    diagnostics.retain(|diagnostic| is_shown(diagnostic) && !is_deferred(diagnostic));
     if !has_errors(&diagnostics) {
         diagnostics.extend(unavailable_model.map(|model| match request.submitted {
             Some(_) => submission::downgrade_to_warning(*model.diagnostic),

@@ -125,6 +125,7 @@ codes! {
     L017 FailedExample,
     L018 GuessedSecret,
     L019 AmbiguousInput,
+    L020 MetricOnlyCall,
 
     // Lints about the method.
     M101 UnanchoredPolicy,
