@@ -344,6 +344,9 @@ pub struct PythonOptions {
     /// Whether the reward is one of several in `score=`. A response that it leaves unscored then gets 0 from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_summand: bool,
+    /// True for `per: response`: a service gets one request for each response.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_per_response: bool,
 }
 
 /// The place of a thought in the turns that an environment or a reward gets.

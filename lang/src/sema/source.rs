@@ -242,7 +242,7 @@ impl Sema<'_> {
             "agent" if source_slot == "path" => &["turns", "args", "tokens", "thoughts", "roles", "preload"],
             "agent" => &["turns", "args", "tokens", "thoughts", "roles"],
             "openenv" => &["turns", "show", "thoughts"],
-            "http" => &["headers", "thoughts"],
+            "http" => &["headers", "thoughts", "per"],
             _ => &["thoughts"],
         };
         slots.extend(further_options.iter().copied().map(label));
@@ -284,6 +284,9 @@ impl Sema<'_> {
         }
         if let Some(expr) = option("columns") {
             reward.options.columns = self.bool_of(expr, &mut env, "columns")?;
+        }
+        if let Some(expr) = option("per") {
+            reward.options.is_per_response = self.keyword(expr, "per", [("batch", false), ("response", true)])?;
         }
         if let Some(expr) = option("messages") {
             reward.options.messages = self.bool_of(expr, &mut env, "messages")?;

@@ -96,7 +96,7 @@ impl Rewards<'_> {
             };
             let values = args.iter().map(evaluated).collect::<Result<Vec<_>>>()?;
             let (started, callers) = self.callers(id, *reward);
-            if !callers.has(setup.rank) || !started.workers()?.calls_singly() {
+            if !callers.has(setup.rank) || !started.workers()?.calls_early() {
                 continue;
             }
 

@@ -25,7 +25,6 @@ use crate::service::Service;
 
 /// Attempts of a prompt that times out or gets a server error while the judge answers others.
 pub(crate) const TRIES: u32 = 5;
-const WORKERS: usize = 8;
 /// Size limit of a reply in bytes, including its reasoning.
 const MAX_REPLY_BYTES: u64 = 1 << 22;
 
@@ -135,7 +134,7 @@ impl JudgeClient {
         };
 
         std::thread::scope(|scope| {
-            let count = reward.workers.unwrap_or(WORKERS).min(uncached.len());
+            let count = http::concurrent_requests(reward).min(uncached.len());
             let threads: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
             threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
         })

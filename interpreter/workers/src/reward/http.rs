@@ -1,12 +1,16 @@
-//! Rewards from an HTTP service: one request per batch.
+//! Rewards from an HTTP service: one request per batch, or per response.
 
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rlhf_base::progress::is_cancelled;
 use rlhf_graph::Reward;
 use rlhf_graph::diag::{Code, Diagnostic};
 use serde_json::{Value as Json, json};
 
 use super::cache::{ReplyCache, key};
 use super::results::CallResults;
-use super::{TrainerState, object, outcome};
+use super::{RunContext, object, outcome};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::service::{MissingKey, Service};
@@ -15,6 +19,11 @@ use crate::service::{MissingKey, Service};
 const SCORE_KEYS: [&str; 2] = ["scores", "rewards"];
 /// Size limit of a reply: this many bytes, plus as many per call.
 const MAX_REPLY_BYTES: u64 = 1 << 16;
+
+/// The number of requests that a judge, or a service with `per: response`, gets at a time.
+pub(crate) fn concurrent_requests(reward: &Reward) -> usize {
+    reward.workers.unwrap_or(8)
+}
 
 /// Creates the client; D312 if a variable with an API key is not set.
 pub(crate) fn connect(reward: &Reward, url: &str, headers: &[(String, String)]) -> rlhf_base::Result<Service> {
@@ -42,14 +51,55 @@ pub(crate) fn score(
     cache: &ReplyCache,
     reward: &Reward,
     calls: &[Vec<Json>],
-    trainer_state: &TrainerState,
+    context: &RunContext,
+) -> Vec<CallResults> {
+    let iteration = context.trainer_state.global_step;
+    if !reward.options.is_per_response {
+        return vec![score_together(service, cache, reward, calls, json!(iteration))];
+    }
+
+    // The first failure of the service as a whole stands for the calls that are not made after it.
+    let next = AtomicUsize::new(0);
+    let outage = OnceLock::<Failure>::new();
+    let score_one = |at: usize| {
+        if let Some(failure) = outage.get() {
+            return CallResults::failed(at, 1, failure);
+        }
+        let mut answer =
+            score_together(service, cache, reward, &calls[at..=at], json!([iteration, context.seeds.get(at)]));
+        if let Some(failure) = answer.failures().find(|failure| failure.cause.is_outage() || is_cancelled()) {
+            outage.get_or_init(|| failure.clone());
+        }
+        answer.at = at;
+        answer
+    };
+    let work = || {
+        let positions = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        Vec::from_iter(positions.take_while(|at| *at < calls.len()).map(score_one))
+    };
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..concurrent_requests(reward).min(calls.len())).map(|_| scope.spawn(work)));
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+/// Makes one request. `occasion` tells it from equal ones in the cache.
+fn score_together(
+    service: &Service,
+    cache: &ReplyCache,
+    reward: &Reward,
+    calls: &[Vec<Json>],
+    occasion: Json,
 ) -> CallResults {
     if calls.is_empty() {
         return CallResults::default();
     }
 
     let body = Json::Array(calls.iter().map(|call| object(reward, call)).collect());
-    let key = key(&json!([trainer_state.global_step, body]));
+    let key = key(&json!([occasion, body]));
     let values = match cache.get(&key) {
         Some(Json::Array(values)) if values.len() == calls.len() => Ok(values),
         _ => ask(service, &body, calls.len()).inspect(|values| cache.write(json!({ "key": key, "value": values }))),

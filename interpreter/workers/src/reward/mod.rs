@@ -202,6 +202,7 @@ impl RewardWorkers {
     pub fn max_callers(&self) -> usize {
         match &self.source {
             Source::Python(workers) => workers.concurrency().unwrap_or(usize::MAX),
+            Source::Http(_) if self.calls_singly() => http::concurrent_requests(&self.reward),
             _ => 1,
         }
     }
@@ -214,6 +215,9 @@ impl RewardWorkers {
             let share = (total / callers).max(1);
             workers.truncate(share);
             self.reward.workers = Some(share);
+        }
+        if self.reward.options.is_per_response {
+            self.reward.workers = Some((http::concurrent_requests(&self.reward) / callers).max(1));
         }
         self
     }

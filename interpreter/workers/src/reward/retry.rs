@@ -94,8 +94,9 @@ impl RewardWorkers {
 
         self.outage.end();
         self.record(&early, retried);
-        // An early failure may have been an outage that is over by now, which no probe could show.
-        early.retain(|answer| is_settled(answer) || self.ends_run(answer));
+        // An early failure may have been an outage that is over by now, which no probe could show. A judge's early
+        // verdicts are in its cache.
+        early.retain(|answer| self.calls_singly() && (is_settled(answer) || self.ends_run(answer)));
 
         loop {
             let mut began = Instant::now();
@@ -268,18 +269,22 @@ impl RewardWorkers {
     ) -> Result<Vec<CallResults>> {
         let reward = &self.reward;
         let calls = &*without_thoughts(reward, calls);
-        let progress = &context.trainer_state;
         Ok(match &self.source {
             Source::Python(workers) => workers.score(reward, calls, context)?,
             Source::Command(program) => program.score(reward, calls, context.seed),
-            Source::Http(service) => vec![http::score(service, cache, reward, calls, progress)],
+            Source::Http(service) => http::score(service, cache, reward, calls, context),
             Source::Grade(grader) => vec![grader.score(cache, reward, calls)?],
         })
     }
 
     /// Whether each call is scored on its own, so that calls may be made at any time and on any rank.
     pub fn calls_singly(&self) -> bool {
-        matches!(&self.source, Source::Python(workers) if workers.calls_singly())
+        self.reward.options.is_per_response || matches!(&self.source, Source::Python(workers) if workers.calls_singly())
+    }
+
+    /// Whether a call can be made as soon as its response has ended.
+    pub fn calls_early(&self) -> bool {
+        self.calls_singly() || matches!(self.source, Source::Grade(_))
     }
 
     /// Keeps calls that have succeeded as the probe: the whole batch, or for single calls the best response so far.
