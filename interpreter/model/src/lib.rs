@@ -192,6 +192,8 @@ pub struct Model {
     adapted: Option<Rc<LocalAdapters>>,
     /// The layers in NF4 or bf16, which are then not in `flat`.
     compact_layers: Option<Rc<CompactLayers>>,
+    /// The initial scalar head, if `flat` is the base of a model with another head.
+    own_head: Option<Rc<Tensor>>,
     /// Whether `flat` is shared with another model.
     is_borrowed: bool,
     offload_buffer: OffloadBuffer,
@@ -278,6 +280,7 @@ impl Model {
             reduction: Default::default(),
             adapted: None,
             compact_layers,
+            own_head: None,
             is_borrowed: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
@@ -311,6 +314,7 @@ impl Model {
             reduction: Default::default(),
             adapted: None,
             compact_layers: None,
+            own_head: None,
             is_borrowed: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
@@ -337,8 +341,7 @@ impl Model {
 
     /// Points [`Model::weights`] at the current buffers.
     fn view(&mut self) {
-        let view_slot = |slot: &Slot| self.zero_shards.end_slot(slot, self.storage()).view(&self.flat);
-        let mut weights = self.layout.weights.ends(view_slot);
+        let mut weights = self.layout.weights.ends(|slot| self.end_view(slot));
         if !self.is_sharded() {
             let layer = |i| self.layer_in(i, |slot| slot.view(&self.flat));
             weights.layers.extend((0..self.layout.layers.len()).map(layer));
@@ -371,7 +374,13 @@ impl Model {
             return self.snapshot_in(dtype);
         }
         let base = self.with(self.zero_shards.clone(), self.flat.shallow_clone(), dtype);
-        Model { is_borrowed: true, compact_layers: self.compact_layers.clone(), ..base }.with_views()
+        Model {
+            is_borrowed: true,
+            compact_layers: self.compact_layers.clone(),
+            own_head: self.own_head.clone(),
+            ..base
+        }
+        .with_views()
     }
 
     /// This shard with other process groups, which shard it in the same way.
@@ -385,6 +394,7 @@ impl Model {
             groups: groups.clone(),
             adapted: self.adapted.clone(),
             compact_layers: self.compact_layers.clone(),
+            own_head: self.own_head.clone(),
             is_borrowed: true,
             ..self.with(self.zero_shards.clone(), self.flat.shallow_clone(), self.dtype)
         }

@@ -28,6 +28,7 @@ pub mod program;
 pub mod reallocate;
 pub mod rehearse;
 pub mod shape;
+pub mod shared_base;
 pub mod shown_row;
 pub mod token_exchange;
 pub mod tower;

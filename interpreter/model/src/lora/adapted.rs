@@ -23,7 +23,7 @@ use crate::lora::peft::PeftAdapter;
 use crate::lora::tables::TableUpdate;
 use crate::ops::linear::LoraTerm;
 use crate::ops::wide;
-use crate::parallel::zero::{Storage, length};
+use crate::parallel::zero::length;
 use crate::params::map::ParameterMap;
 use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Cursor, Parameter, Slot};
@@ -361,9 +361,9 @@ impl Model {
         terms.map(|[_, b]| b.shape[1]).max().unwrap_or(0)
     }
 
-    /// Whether [`Model::flat`] holds the effective weights: there are no adapters and no compact layers.
+    /// Whether [`Model::flat`] holds the effective weights: there are no adapters, no compact layers and no separate head.
     pub fn is_plain(&self) -> bool {
-        self.adapted.is_none() && self.compact_layers.is_none()
+        self.adapted.is_none() && self.compact_layers.is_none() && self.own_head.is_none()
     }
 
     /// All-reduces the gradient of this rank's terms into the gradient of the adapters. Collective over the mesh.
@@ -381,9 +381,9 @@ impl Model {
     pub(crate) fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (range, offset) = self.zero_shards.piece(&parameter.slot)?;
         let tensor = match &self.compact_layers {
-            Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => layers.at(&parameter.slot).dense(),
-            Some(_) => self.zero_shards.end_slot(&parameter.slot, Storage::Sharded).view(&self.flat),
-            None => return Some((offset, self.flat.narrow(0, offset, length(&range)))),
+            _ if self.zero_shards.layer_of(&parameter.slot).is_none() => self.end_view(&parameter.slot),
+            Some(layers) => layers.at(&parameter.slot).dense(),
+            None => return Some((offset, self.flat.narrow(0, offset + self.layer_shift(), length(&range)))),
         };
         Some((offset, tensor.reshape([-1]).narrow(0, range.start, length(&range))))
     }

@@ -7,4 +7,5 @@ pub(crate) mod peft;
 pub(crate) mod peft_export;
 pub(crate) mod reduction;
 pub(crate) mod sharding;
+mod shared_base;
 pub(crate) mod tables;

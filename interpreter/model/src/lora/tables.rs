@@ -156,6 +156,6 @@ impl Model {
     }
 
     fn base_table(&self, table: &Parameter) -> Tensor {
-        self.zero_shards.end_slot(&table.slot, self.storage()).view(&self.flat)
+        self.end_view(&table.slot)
     }
 }

@@ -279,7 +279,8 @@ impl Model {
     fn begin_all_gather(&self, layer: usize) -> PendingLayer {
         counts::add(|counts| counts.gathers += 1);
         let begin = |bucket: &Bucket| {
-            let shard = bucket.view(&self.flat, Storage::Sharded);
+            let stored = Bucket { sharded_at: bucket.sharded_at + self.layer_shift(), ..bucket.clone() };
+            let shard = stored.view(&self.flat, Storage::Sharded);
             let whole = match bucket.replicas {
                 1 => PendingTensor::done(shard),
                 _ => begin_gather(bucket, &shard, &self.groups),
@@ -333,7 +334,7 @@ impl Model {
                     self.flat.narrow(0, start, length(&range)).copy_(&part);
                 }
             }
-            _ => self.zero_shards.end_slot(slot, self.storage()).view(&self.flat).copy_(&value()),
+            _ => self.end_view(slot).copy_(&value()),
         }
     }
 

@@ -90,7 +90,7 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
     let count = device_parameters(parameters(graph.head(id), shape), shape, layout);
     let trained = match (role, &declared.optim) {
         (Role::Ema, _) => Trained::Ema,
-        (Role::Trained, Some(optim)) => Trained::By(optim.moments),
+        (Role::Trained | Role::TrainedOnBorrowed, Some(optim)) => Trained::By(optim.moments),
         _ => Trained::Not,
     };
     let table_count = tables(shape).div_ceil(layout.tp as u64).min(count);
@@ -111,7 +111,7 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
             ModelKind::Frozen(_) => Memory::default(),
             _ => lora_memory(&held, dtype, trained),
         };
-        let counted_base = if role == Role::Borrows { 0 } else { base };
+        let counted_base = if matches!(role, Role::Borrows | Role::TrainedOnBorrowed) { 0 } else { base };
         let selectors = resident(token_selectors(shape, lora).div_ceil(layout.tp as u64), dtype, trained);
         return Memory {
             weights: adapter_memory.weights.saturating_add(counted_base).saturating_add(selectors.weights),
@@ -191,6 +191,8 @@ pub(crate) enum Role {
     Borrows,
     /// An optimizer updates it.
     Trained,
+    /// An optimizer updates its adapters, and its frozen base is that of another model.
+    TrainedOnBorrowed,
     /// It is an EMA of another model.
     Ema,
 }

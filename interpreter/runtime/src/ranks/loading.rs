@@ -13,6 +13,7 @@ use rlhf_graph::{self as graph, Base, Graph, Init, ModelId, ModelKind, NodeKind}
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::layout::Offload;
 use rlhf_plan::program::CopyId;
+use rlhf_plan::shared_base;
 
 use super::copies::{LocalCopy, WeightCopies};
 use super::messages::Messages;
@@ -22,6 +23,7 @@ use crate::model::{
     self, AdamW, BaseFormat, Checkpoint, Ema, HeadKind, Model, ModelPart, TowerSource, VisionTower, WeightInit,
 };
 use crate::setup::{Setup, adapter, continuation, initial_adapter, origin, text_folder};
+use crate::sizes::SIZES;
 
 /// A model's own dtype, else its origin's, else the run's.
 pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
@@ -49,6 +51,15 @@ fn may_keep_bf16(setup: &Setup, id: ModelId) -> bool {
     let has_unquantized_base = setup.graph.model(id).lora.as_ref().is_some_and(|lora| lora.base == Base::Full);
     let is_supported = rlhf_kernels::product::reads_bf16_as_f32(setup.device) && setup.world_size == 1;
     has_unquantized_base && is_supported && model_dtype(setup.job, id) == model::Dtype::F32
+}
+
+/// The model whose frozen base a model, or the origin of a frozen one, can read.
+fn lender(setup: &Setup, id: ModelId) -> Option<ModelId> {
+    match setup.graph.model(id).kind {
+        ModelKind::Frozen(origin) => lender(setup, origin),
+        _ if SIZES.is_exhaustive || adapter(setup.job, id).is_some() => None,
+        _ => shared_base::lender(setup.graph, id),
+    }
 }
 
 /// The vision tower of each model. Models of one checkpoint and dtype share theirs.
@@ -88,8 +99,11 @@ impl WeightCopies<'_> {
     pub fn load_models(&mut self, restore: Option<Restore>, messages: &mut Messages) -> Result<()> {
         let graph = self.setup.graph;
         let mut ids: Vec<CopyId> = (0..self.setup.program.copies.len() as u32).map(CopyId).collect();
-        // A frozen model is declared after its origin, whose weights it may take.
-        ids.sort_by_key(|id| (self.setup.program.copy(*id).model, *id));
+        // A frozen model is declared after its origin, whose weights it may take. Borrowers come after lenders.
+        ids.sort_by_key(|id| {
+            let model = self.setup.program.copy(*id).model;
+            (lender(self.setup, model).is_some(), model, *id)
+        });
 
         for (index, &id) in ids.iter().enumerate() {
             let copy = *self.setup.program.copy(id);
@@ -201,6 +215,7 @@ impl WeightCopies<'_> {
         let is_plain_checkpoint = declared.init == Init::Checkpoint
             && origin(root) == root
             && declared.lora.as_ref().is_none_or(|lora| lora.base == Base::Full)
+            && lender(self.setup, root).is_none()
             && !may_keep_bf16(self.setup, root);
         if !is_plain_checkpoint || self.is_restored(copy.model) || dtype != model_dtype(self.setup.job, root) {
             return None;
@@ -237,11 +252,11 @@ impl WeightCopies<'_> {
             let Some(lora) = trained_lora else {
                 return self.with_initial_adapters(copy.model, base_of(copy.model, dtype)?);
             };
+            let init = WeightInit { seed: self.setup.job.seed, model: &declared.name };
             let mut model = match self.sharded_like(copy.model, &copy.mesh) {
                 Some(other) => other.anchor(dtype),
-                None => base_of(copy.model, dtype)?,
+                None => self.borrow_base(id, part, &init).map_or_else(|| base_of(copy.model, dtype), Ok)?,
             };
-            let init = WeightInit { seed: self.setup.job.seed, model: &declared.name };
             let lora = self.setup.lora_config(copy.model, lora)?;
             model.adapt(&self.setup.model_shape(copy.model), &lora, &init).map_err(|fault| fault.at(declared.span))?;
             if let Some(dir) = continued_adapter(self.setup.job, copy.model)? {
@@ -270,6 +285,23 @@ impl WeightCopies<'_> {
                 Ok(if is_usable { initial } else { initial.snapshot_in(dtype) })
             }
         }
+    }
+
+    /// A copy without its adapters, on the base of another model that this rank holds in the same sharding.
+    fn borrow_base(&self, id: CopyId, part: &ModelPart, init: &WeightInit) -> Option<Model> {
+        let setup = self.setup;
+        let copy = setup.program.copy(id);
+        let lender = lender(setup, copy.model)?;
+        let base = self.sharded_like(lender, &copy.mesh)?;
+
+        let shape = setup.model_shape(copy.model);
+        let new_head = (shape.head != setup.config(copy.model).head).then_some(init);
+        if setup.rank == 0 {
+            let head = new_head.map_or("", |_| ", with a new `score.weight`");
+            let text = format!("loading {} on the frozen base of {}{head}", init.model, setup.graph.model(lender).name);
+            events::emit(Event::Note { text });
+        }
+        Some(base.lend_base(&shape, part, new_head))
     }
 
     /// A model's initial weights, frozen, given its base: with the adapter that its `lora:` continues, if there is one.

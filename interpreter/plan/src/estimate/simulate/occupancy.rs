@@ -22,6 +22,7 @@ use crate::layout::{Layout, Mesh, Offload};
 use crate::logits::LogitsExchange;
 use crate::needs::scopes;
 use crate::placement::{self, Placement};
+use crate::shared_base;
 
 /// The part of a GPU that the KV cache leaves free, for fragmentation and for errors of the estimates.
 const GPU_RESERVE: f64 = 0.06;
@@ -350,7 +351,8 @@ impl Calls<'_> {
         let is_present = |copy: &PlacedCopy| {
             let uses = |(other, mesh): &(&Call, &Mesh)| copy.serves(other, mesh) && scope(other) == scope(call);
             let is_averaged = |(ema, toward): &(ModelId, ModelId)| {
-                copy.model == *ema || (copy.model == *toward && copy.role == Role::Trained)
+                copy.model == *ema
+                    || (copy.model == *toward && matches!(copy.role, Role::Trained | Role::TrainedOnBorrowed))
             };
             placed.calls[..=index].iter().any(uses)
                 && (placed.calls[index..].iter().any(uses) || self.emas.iter().any(is_averaged))
@@ -507,6 +509,18 @@ impl Calls<'_> {
                 copies[i].role = Role::Borrows;
             }
             bases.push((origin, mesh));
+
+            let model = copies[i].model;
+            let lender = shared_base::lender(workload.graph, model)
+                .filter(|_| !workload.shapes[model.0 as usize].passes.starts_from_adapter);
+            if copies
+                .iter()
+                .filter(|copy| Some(copy.model) == lender)
+                .filter_map(base)
+                .any(|(_, lent)| lent.shards_like(&mesh))
+            {
+                copies[i].role = if copies[i].role == Role::Trained { Role::TrainedOnBorrowed } else { Role::Borrows };
+            }
         }
         copies
     }
