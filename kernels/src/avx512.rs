@@ -20,14 +20,18 @@ pub(crate) fn has_bf16() -> bool {
 }
 
 /// `sum + a · b` per word, accumulated in f32.
-#[inline]
-#[target_feature(enable = "avx512f,avx512bf16")]
-pub(crate) fn madd<const TERMS: usize>(a: __m512, b: __m512, sum: __m512) -> __m512 {
-    // SAFETY: both types are 64 bytes without invalid values.
-    let [a_pairs, b_pairs] = unsafe { std::mem::transmute::<[__m512; 2], [__m512bh; 2]>([a, b]) };
-    match TERMS {
-        1 => _mm512_fmadd_ps(a, b, sum),
-        _ => _mm512_dpbf16_ps(sum, a_pairs, b_pairs),
+///
+/// # Safety
+/// The CPU has AVX-512 F, and for two terms BF16.
+#[inline(always)]
+pub(crate) unsafe fn madd<const TERMS: usize>(a: __m512, b: __m512, sum: __m512) -> __m512 {
+    // SAFETY: the caller's promise; both types are 64 bytes without invalid values.
+    unsafe {
+        let [a_pairs, b_pairs] = std::mem::transmute::<[__m512; 2], [__m512bh; 2]>([a, b]);
+        match TERMS {
+            1 => _mm512_fmadd_ps(a, b, sum),
+            _ => _mm512_dpbf16_ps(sum, a_pairs, b_pairs),
+        }
     }
 }
 

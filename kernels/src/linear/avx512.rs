@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use super::{Block, FEW};
-use crate::avx512::{WORDS, has_bf16, load_transposed, madd, transposed};
+use crate::avx512::{WORDS, has_bf16, is_available, load_transposed, madd, transposed};
 use crate::math::round_to_bf16;
 use crate::panel::{LANES, Lanes, Panels};
 use crate::storage::{Elements, Matrix};
@@ -42,8 +42,9 @@ impl<'a> Words<'a> {
             Elements::F32InBf16(_) if x.rows() <= FEW => return None,
             Elements::F32(_) | Elements::F32InBf16(_) | Elements::Nf4(_) => 1,
         };
+        let is_supported = if terms == 2 { has_bf16() } else { is_available() };
         // SAFETY: the CPU has the instructions.
-        (has_bf16() && w.columns.is_multiple_of(terms)).then(|| unsafe { Words::of(x, terms) })
+        (is_supported && w.columns.is_multiple_of(terms)).then(|| unsafe { Words::of(x, terms) })
     }
 
     #[target_feature(enable = "avx512f,avx512bw")]
@@ -98,15 +99,33 @@ impl<'a> Words<'a> {
         // SAFETY: a `Words` exists only on a CPU with the instructions, and `w` has `features` rows.
         unsafe {
             match self.terms {
-                1 => self.compute::<1>(panels, w.as_ptr().cast(), features, out),
-                _ => self.compute::<2>(panels, w.as_ptr().cast(), features, out),
+                1 => self.compute_f32(panels, w.as_ptr().cast(), features, out),
+                _ => self.compute_bf16(panels, w.as_ptr().cast(), features, out),
             }
         }
     }
 
     /// # Safety
-    /// `w` points at `features` rows of `depth` words.
+    /// See [`Words::compute`].
+    #[target_feature(enable = "avx512f,avx512bw")]
+    unsafe fn compute_f32(&self, panels: &Range<usize>, w: *const f32, features: usize, out: &mut Block) {
+        // SAFETY: the caller's promise.
+        unsafe { self.compute::<1>(panels, w, features, out) }
+    }
+
+    /// # Safety
+    /// See [`Words::compute`].
     #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
+    unsafe fn compute_bf16(&self, panels: &Range<usize>, w: *const f32, features: usize, out: &mut Block) {
+        // SAFETY: the caller's promise.
+        unsafe { self.compute::<2>(panels, w, features, out) }
+    }
+
+    /// This and the kernels below are inlined, so that they are compiled for their caller's instruction set.
+    ///
+    /// # Safety
+    /// The CPU has those instructions, and `w` points at `features` rows of `depth` words.
+    #[inline(always)]
     unsafe fn compute<const TERMS: usize>(
         &self,
         panels: &Range<usize>,
@@ -138,8 +157,7 @@ impl<'a> Words<'a> {
 ///
 /// # Safety
 /// The panels have the same depth, and `w` points at `features` rows of that many words.
-#[inline]
-#[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
+#[inline(always)]
 unsafe fn wide<const TERMS: usize, const P: usize>(
     x: [&[Lanes]; P],
     w: *const f32,
@@ -164,8 +182,7 @@ unsafe fn wide<const TERMS: usize, const P: usize>(
 ///
 /// # Safety
 /// The panels have the same depth, and `w` points at `N` rows of that many words.
-#[inline]
-#[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
+#[inline(always)]
 unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     x: [&[Lanes]; P],
     w: *const f32,
@@ -173,9 +190,9 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     out: &mut [[Lanes; super::FEATURES]; P],
 ) -> usize {
     let depth = x[0].len();
-    let mut sums = [[_mm512_setzero_ps(); P]; N];
     // SAFETY: all reads lie in `x` or in the `N` rows of `w`.
     unsafe {
+        let mut sums = [[_mm512_setzero_ps(); P]; N];
         // One pointer addresses three rows, as `p`, `p + pitch` and `p + 2 · pitch`; twelve would not fit the registers.
         let mut rows: [*const f32; 4] = std::array::from_fn(|i| w.wrapping_add(3 * i * depth));
         // The next tile's weights follow these; they are prefetched while this tile is computed.
@@ -212,8 +229,7 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
 ///
 /// # Safety
 /// `w` points at `features` rows of `x.len()` words.
-#[inline]
-#[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
+#[inline(always)]
 unsafe fn narrow<const TERMS: usize, const R: usize>(
     x: &[[f32; R]],
     w: *const f32,
@@ -223,18 +239,21 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
     let depth = x.len();
     let (whole, rest) = x.as_chunks::<WORDS>();
     for (i, out) in out[..features].chunks_mut(WORDS).enumerate() {
-        let mut sums = [_mm512_setzero_ps(); WORDS];
         let w = w.wrapping_add(i * WORDS * depth);
         let last = out.len() - 1;
         // The last row is repeated as padding.
         let rows: [*const f32; WORDS] = std::array::from_fn(|n| w.wrapping_add(n.min(last) * depth));
         // SAFETY: each row has a word for every step of `x`.
         unsafe {
-            let mut add = |x: &[f32; R], weights| {
-                for (sum, x) in sums.iter_mut().zip(x) {
-                    *sum = madd::<TERMS>(_mm512_set1_ps(*x), weights, *sum);
-                }
-            };
+            let mut sums = [_mm512_setzero_ps(); WORDS];
+            // A closure would not get the caller's instruction set.
+            macro_rules! add {
+                ($x:expr, $weights:expr) => {
+                    for (sum, x) in sums.iter_mut().zip($x) {
+                        *sum = madd::<TERMS>(_mm512_set1_ps(*x), $weights, *sum);
+                    }
+                };
+            }
 
             for (x, k) in whole.iter().zip((0..).step_by(WORDS)) {
                 let weights = load_transposed(|n| rows[n].add(k).cast(), size_of::<__m512>());
@@ -244,7 +263,7 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
                 macro_rules! steps {
                     ($($step:literal)*) => {$(
                         _mm_prefetch::<_MM_HINT_T1>(prefetch.wrapping_add(WORDS * $step).cast());
-                        add(&x[$step], weights[$step]);
+                        add!(&x[$step], weights[$step]);
                     )*};
                 }
                 steps!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
@@ -254,7 +273,9 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
                 let k = depth - rest.len();
                 let bytes = size_of::<f32>() * rest.len();
                 let weights = load_transposed(|n| rows[n].add(k).cast(), bytes);
-                rest.iter().zip(weights).for_each(|(x, weights)| add(x, weights));
+                for (x, weights) in rest.iter().zip(weights) {
+                    add!(x, weights);
+                }
             }
 
             for (out, sum) in out.iter_mut().zip(transposed(sums)) {
