@@ -14,6 +14,11 @@ pub fn set_threads(threads: usize) -> Result<(), KernelError> {
     builder.build_global().map_err(KernelError::backend)
 }
 
+/// The number of threads that share the items of [`for_each`].
+pub(crate) fn threads() -> usize {
+    rayon::current_num_threads()
+}
+
 /// Runs `work(0)` to `work(items - 1)`, in any order, on the compute threads.
 pub fn for_each(items: usize, work: impl Fn(usize) + Sync) {
     // With a trait object, rayon's generic code is compiled once for all kernels.

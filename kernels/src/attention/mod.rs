@@ -11,16 +11,19 @@ mod kv_cache;
 mod page_table;
 pub mod plain;
 mod weighted_sums;
+mod work_item;
 
-use crate::math::{exp, largest};
 use crate::panel::{LANES, Lanes, Panels};
-use crate::parallel::{SharedSlice, for_each};
+use crate::parallel::{SharedSlice, for_each, threads};
 use crate::rotary::Rotary;
-use crate::simd::dispatch;
-use weighted_sums::{CachePanels, PANELS, add_weighted};
+use work_item::WorkItem;
 
 pub use kv_cache::{AttentionShape, KvCache, PAGE};
 pub use page_table::PageTable;
+
+/// Tokens of a work item at most: their scores stay in the L2 cache.
+const MAX_ITEM_TOKENS: usize = 8;
+const MIN_ITEMS_PER_THREAD: usize = 3;
 
 /// The first positions of a KV cache slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,67 +84,6 @@ impl ScoreConfig {
     /// Standard attention: scale 1 / √dim, no cap, no window.
     pub fn plain(dim: usize) -> Self {
         ScoreConfig { scale: 1.0 / (dim as f32).sqrt(), cap: None, window: None }
-    }
-}
-
-/// The part of a span inside the sliding window.
-#[derive(Clone, Copy, Debug)]
-struct VisibleSpan {
-    slot: usize,
-    /// First computed position: a multiple of sixteen.
-    start: usize,
-    /// Leading computed positions that the window masks.
-    masked: usize,
-    /// Number of computed positions.
-    len: usize,
-}
-
-impl VisibleSpan {
-    /// The span without its first `outside` positions.
-    fn of(span: Prefix, outside: usize) -> Option<VisibleSpan> {
-        let start = outside / LANES * LANES;
-        (outside < span.len).then(|| VisibleSpan {
-            slot: span.slot,
-            start,
-            masked: outside - start,
-            len: span.len - start,
-        })
-    }
-
-    /// The visible parts of a token's shared prefix and of its own span.
-    fn of_token(token: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = VisibleSpan> + Clone {
-        let before = token.context.map_or(0, |c| c.len);
-        let total = before + token.own.len;
-        let outside = window.map_or(0, |w| total.saturating_sub(w));
-        let context = token.context.and_then(|c| VisibleSpan::of(c, outside));
-        let own = VisibleSpan::of(token.own, outside.saturating_sub(before));
-        context.into_iter().chain(own)
-    }
-
-    /// The keys from this span's position `first` on, for the head at `head_offset` in a page. Past the span's end, the last
-    /// panel repeats.
-    fn key_panels<'c>(&self, cache: &'c KvCache, head_offset: usize, first: usize) -> CachePanels<'c> {
-        let dim = cache.shape.dim;
-        std::array::from_fn(|panel| {
-            let position = self.start + (first + panel * LANES).min(self.len - 1);
-            &cache.page(self.slot, position)[head_offset + position % PAGE / LANES * dim..][..dim]
-        })
-    }
-
-    /// The values from this span's position `first` to the end of its page, from element `first_panel · 16` on. Past the
-    /// head's size, the last panel repeats.
-    fn value_panels<'c>(
-        &self,
-        cache: &'c KvCache,
-        head_offset: usize,
-        first: usize,
-        first_panel: usize,
-    ) -> CachePanels<'c> {
-        let position = self.start + first;
-        let count = (PAGE - position % PAGE).min(self.len - first);
-        let values = &cache.page(self.slot, position)[head_offset + position % PAGE..];
-        let last_panel = cache.shape.value_panel_count() - 1;
-        std::array::from_fn(|panel| &values[(first_panel + panel).min(last_panel) * PAGE..][..count])
     }
 }
 
@@ -228,205 +170,38 @@ pub fn attend(
         SharedSlice::new(lse.floats_mut())
     });
 
-    // One work item per KV head and token, so that threads can balance a few rows of uneven lengths. Neighbouring items, which
-    // usually run on one thread, read the same prompt and write the same cache lines.
-    for_each(kv_heads * tokens.len(), |item| {
-        let head = item / tokens.len();
-        let r = item % tokens.len();
-        let mut workspace = Workspace::new(group_size, dim);
-        let first = r * width + head * group_size * dim;
-        let spans = VisibleSpan::of_token(&tokens[r], rule.window);
-        let q = &queries.values[first..first + group_size * dim];
-        let (keys, values) = cache.shape.within_page(layer, head);
-        workspace.score(cache, keys, q, rule, spans.clone());
-        if let Some(hidden_keys) = queries.hidden_keys.get(r) {
-            workspace.hide(hidden_keys, spans.clone());
-        }
-        workspace.exponentiate(rule, spans.clone());
-        workspace.average_values(cache, values, spans);
+    // Items stay small enough that threads can balance a few rows of uneven lengths. Neighbouring items, which usually run on
+    // one thread, read the same prompt and write the same cache lines.
+    let per_item =
+        1 << (kv_heads * tokens.len() / (MIN_ITEMS_PER_THREAD * threads())).clamp(1, MAX_ITEM_TOKENS).ilog2();
+    let items_per_head = tokens.len().div_ceil(per_item);
+    for_each(kv_heads * items_per_head, |item| {
+        let head = item / items_per_head;
+        let first = item % items_per_head * per_item;
+        let rows = first..tokens.len().min(first + per_item);
+        let features = head * group_size * dim..(head + 1) * group_size * dim;
+        let q = Vec::from_iter(rows.clone().map(|r| &queries.values[r * width..][features.clone()])).concat();
 
-        for (i, &value) in workspace.result.iter().enumerate() {
-            let at = Panels::index(width, r, head * group_size * dim + i);
-            // SAFETY: a row's features of a head are this item's alone.
-            unsafe { floats.write(at, value) };
+        let (keys, values) = cache.shape.within_page(layer, head);
+        let mut item = WorkItem::new(cache, &tokens[rows.clone()], rule);
+        item.score(keys, &q);
+        item.exponentiate(queries.hidden_keys.get(first..).unwrap_or_default());
+        let averages = item.average_values(values);
+
+        for (r, average) in rows.clone().zip(averages.chunks(features.len())) {
+            for (feature, &value) in features.clone().zip(average) {
+                // SAFETY: a row's features of a head are this item's alone.
+                unsafe { floats.write(Panels::index(width, r, feature), value) };
+            }
         }
         if let Some(lse) = lse {
-            for (h, (max_score, sum)) in (head * group_size..).zip(&workspace.sums_of_exp) {
+            for (query, value) in item.log_sums().enumerate() {
+                let at = Panels::index(heads, first + query / group_size, head * group_size + query % group_size);
                 // SAFETY: as above.
-                unsafe { lse.write(Panels::index(heads, r, h), max_score + sum.ln()) };
+                unsafe { lse.write(at, value) };
             }
         }
     });
-}
-
-/// One work item's scratch buffers.
-struct Workspace {
-    group_size: usize,
-    dim: usize,
-    /// Scores of the spans, concatenated, each `[group_size, len]`.
-    scores: Vec<f32>,
-    /// The microkernel's sums for each query head.
-    sums: Vec<[Lanes; PANELS]>,
-    /// `[group_size, dim]`.
-    result: Vec<f32>,
-    /// Per query head: the largest scaled score m, and Σ exp(score − m).
-    sums_of_exp: Vec<(f32, f32)>,
-}
-
-impl Workspace {
-    fn new(group_size: usize, dim: usize) -> Self {
-        Workspace {
-            group_size,
-            dim,
-            scores: Vec::new(),
-            sums: vec![[Lanes::ZERO; PANELS]; group_size],
-            result: vec![0.0; group_size * dim],
-            sums_of_exp: vec![(0.0, 0.0); group_size],
-        }
-    }
-
-    /// Computes q kᵀ for the keys at offset `keys` of each page, soft-capped and masked.
-    fn score(
-        &mut self,
-        cache: &KvCache,
-        keys: usize,
-        q: &[f32],
-        rule: &ScoreConfig,
-        spans: impl Iterator<Item = VisibleSpan> + Clone,
-    ) {
-        let Workspace { group_size, dim, .. } = *self;
-        let total: usize = spans.clone().map(|s| s.len).sum();
-        self.scores.resize(group_size * total, 0.0);
-
-        let mut offset = 0;
-        for span in spans {
-            let len = span.len;
-            let scores = &mut self.scores[offset..offset + group_size * len];
-            let mut panels = span.key_panels(cache, keys, 0);
-            for first in (0..len).step_by(PANELS * LANES) {
-                let next = span.key_panels(cache, keys, first + PANELS * LANES);
-                self.sums.fill([Lanes::ZERO; PANELS]);
-                add_weighted(panels, next, q, dim, &mut self.sums);
-                panels = next;
-
-                for (scores, sums) in scores.chunks_exact_mut(len).zip(&mut self.sums) {
-                    let live = (PANELS * LANES).min(len - first);
-                    scores[first..first + live].copy_from_slice(&Lanes::floats_mut(sums)[..live]);
-                }
-            }
-
-            let softcap = |s: &mut f32, cap: f32| *s = cap * (*s * (rule.scale / cap)).tanh();
-            for scores in scores.chunks_exact_mut(len) {
-                if let Some(cap) = rule.cap {
-                    scores.iter_mut().for_each(|s| softcap(s, cap));
-                }
-                scores[..span.masked].fill(f32::NEG_INFINITY);
-            }
-            offset += group_size * len;
-        }
-    }
-
-    fn hide(&mut self, hidden_keys: &[bool], spans: impl Iterator<Item = VisibleSpan> + Clone) {
-        for head in 0..self.group_size {
-            let mut hidden_keys = hidden_keys.iter();
-            for_each_span(&mut self.scores, self.group_size, spans.clone(), head, |scores| {
-                for (score, _) in scores.iter_mut().zip(&mut hidden_keys).filter(|(_, is_hidden)| **is_hidden) {
-                    *score = f32::NEG_INFINITY;
-                }
-            });
-        }
-    }
-
-    /// Turns the scores into the unnormalised softmax over all spans.
-    fn exponentiate(&mut self, rule: &ScoreConfig, spans: impl Iterator<Item = VisibleSpan> + Clone) {
-        let group_size = self.group_size;
-        // Soft-capped scores are already scaled.
-        let scale = rule.cap.map_or(rule.scale, |_| 1.0);
-        for (h, sum_of_exp) in self.sums_of_exp.iter_mut().enumerate() {
-            let mut max_score = f32::NEG_INFINITY;
-            let mut denominator = 0.0;
-            for_each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
-                max_score = max_score.max(largest(scores));
-            });
-            for_each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
-                denominator += exponentials(scores, scale, max_score);
-            });
-            *sum_of_exp = (max_score * scale, denominator);
-        }
-    }
-
-    /// Computes the result from the values at offset `values` of each page.
-    fn average_values(&mut self, cache: &KvCache, values: usize, spans: impl Iterator<Item = VisibleSpan>) {
-        let Workspace { group_size, dim, .. } = *self;
-        self.result.fill(0.0);
-
-        let mut offset = 0;
-        for span in spans {
-            let len = span.len;
-            let weights = &self.scores[offset..offset + group_size * len];
-            for first_panel in (0..cache.shape.value_panel_count()).step_by(PANELS) {
-                let value_panels = |first: usize| span.value_panels(cache, values, first, first_panel);
-                self.sums.fill([Lanes::ZERO; PANELS]);
-                let mut first = 0;
-                let mut panels = value_panels(0);
-                while first < len {
-                    let end = first + panels[0].len();
-                    let next = value_panels(end.min(len - 1));
-                    add_weighted(panels, next, &weights[first..], len, &mut self.sums);
-                    panels = next;
-                    first = end;
-                }
-
-                for (result, sums) in self.result.chunks_exact_mut(dim).zip(&mut self.sums) {
-                    let result = result[first_panel * LANES..].iter_mut();
-                    result.zip(Lanes::floats_mut(sums)).for_each(|(result, sum)| *result += *sum);
-                }
-            }
-            offset += group_size * len;
-        }
-
-        for (result, (_, denominator)) in self.result.chunks_exact_mut(dim).zip(&self.sums_of_exp) {
-            result.iter_mut().for_each(|r| *r /= denominator);
-        }
-    }
-}
-
-/// Runs `visit` on the scores of query head `h` in every span.
-fn for_each_span(
-    scores: &mut [f32],
-    group_size: usize,
-    spans: impl Iterator<Item = VisibleSpan>,
-    h: usize,
-    mut visit: impl FnMut(&mut [f32]),
-) {
-    let mut offset = 0;
-    for VisibleSpan { len, .. } in spans {
-        visit(&mut scores[offset + h * len..offset + (h + 1) * len]);
-        offset += group_size * len;
-    }
-}
-
-dispatch! {
-    /// `scores = exp((scores − max_score) · scale)`; returns their sum.
-    fn exponentials(scores: &mut [f32], scale: f32, max_score: f32) -> f32 = exponentials_body
-}
-
-#[inline(always)]
-fn exponentials_body<const FMA: bool>(scores: &mut [f32], scale: f32, max_score: f32) -> f32 {
-    let mut sums = [0f32; LANES];
-    let mut chunks = scores.chunks_exact_mut(LANES);
-    for chunk in &mut chunks {
-        for (s, sum) in chunk.iter_mut().zip(&mut sums) {
-            *s = exp::<FMA>((*s - max_score) * scale);
-            *sum += *s;
-        }
-    }
-
-    for (s, sum) in chunks.into_remainder().iter_mut().zip(&mut sums) {
-        *s = exp::<FMA>((*s - max_score) * scale);
-        *sum += *s;
-    }
-    sums.iter().sum()
 }
 
 #[cfg(test)]

@@ -99,6 +99,13 @@ fn paged_attention_prefill_then_decode_matches_full_attention() {
         attend(&cache, 1, Queries::dense(&queries), &places, &rule, &mut out, None);
         check(out.to_rows(), 0, 0);
 
+        // A token has the same bits whichever others are computed with it.
+        let mut alone = Panels::new(width);
+        for (token, query) in queries.chunks(width).enumerate() {
+            attend(&cache, 1, Queries::dense(query), &places[token..=token], &rule, &mut alone, None);
+            assert!(alone.row(0).eq(out.row(token)), "token {token}, {shape:?} {rule:?}");
+        }
+
         for step in 0..decode_steps {
             let places: Vec<TokenSlot> = (0..samples)
                 .map(|s| TokenSlot {
