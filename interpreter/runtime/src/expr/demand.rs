@@ -20,7 +20,9 @@ use crate::value::Value;
 pub enum Factors {
     /// None: only selections of rows count. The analysis then evaluates nothing.
     Ignored,
-    /// Those that are the same in every minibatch.
+    /// The conditions that are the same in every minibatch.
+    Conditions,
+    /// Those, and such factors.
     ElementWise,
     All,
 }
@@ -102,7 +104,8 @@ impl<'a> Demand<'a> {
         let mixing = |axes: &[AxisId]| demanded.any_along(|axis| axes.contains(&axis), shapes);
 
         match (op, position) {
-            (Op::Binary(Binary::Mul), _) if !self.has_vocabulary_axis(id) => {
+            _ if self.factors != Factors::Ignored && self.needs_real_operand(id, position) => Ok(ResponseMask::All),
+            (Op::Binary(Binary::Mul), _) if self.factors != Factors::Conditions && !self.has_vocabulary_axis(id) => {
                 let nonzero = self.nonzero(args[1 - position])?;
                 if !matches!(nonzero, ResponseMask::All) {
                     self.products.insert(id);
@@ -120,7 +123,9 @@ impl<'a> Demand<'a> {
                 Some(part) => demanded.in_parent(*subset, part.of, shapes),
                 None => mixing(&[*subset]),
             },
-            (Op::Pick(axis), _) if self.is_usable(args[1]) => demanded.and(&self.picked(*axis, args[1])?, shapes),
+            (Op::Pick(axis), _) if self.is_usable(args[1]) && self.has_final_positions(*axis) => {
+                mixing(&[*axis])?.and(&self.picked(*axis, args[1])?, shapes)
+            }
             (Op::Len(_) | Op::Uniform(_), _) => Ok(ResponseMask::Nothing),
 
             (Op::Shift { axis, .. } | Op::SuffixSum(axis) | Op::PrefixSum(axis) | Op::Pick(axis), _) => {
@@ -132,6 +137,30 @@ impl<'a> Demand<'a> {
             | (Op::Vocabulary(_) | Op::Likeliest(_) | Op::OverVocabulary(..), _) => Ok(demanded.clone()),
             _ => demanded.any_along(|_| true, shapes),
         }
+    }
+
+    /// Whether a placeholder in an operand could make a result or its derivative infinite. No factor of 0 would hide that.
+    fn needs_real_operand(&self, id: ExprRef, position: usize) -> bool {
+        let graph = self.graph;
+        let Expr { op, args, .. } = graph.expr(id);
+        let is_unknown_sum = |part: ExprRef| {
+            matches!(graph.expr(part).op, Op::Reduce { op: Reduce::Sum, .. } | Op::SuffixSum(_) | Op::PrefixSum(_))
+                && !self.env.knows(graph, part)
+        };
+        match op {
+            Op::Binary(Binary::Div | Binary::Rem) => position == 1,
+            Op::Binary(Binary::Pow) => !matches!(graph.expr(args[1]).op, Op::Number(n) if n >= 1.0 && n.fract() == 0.0),
+            Op::Unary(Unary::Log | Unary::Log1p | Unary::Sqrt) | Op::Reduce { op: Reduce::Std, .. } => true,
+            Op::Unary(Unary::Exp) => graph.unfolded(args[0]).into_iter().any(is_unknown_sum),
+            _ => false,
+        }
+    }
+
+    /// Whether positions along an axis are those that expressions will see. Each minibatch numbers its own rows.
+    fn has_final_positions(&self, axis: AxisId) -> bool {
+        let graph = self.graph;
+        self.factors == Factors::All
+            || graph.rollouts.iter().all(|rollout| graph.origin(rollout.rows) != graph.origin(axis))
     }
 
     /// The responses at which an expression can differ from 0, whatever the unknown values are.

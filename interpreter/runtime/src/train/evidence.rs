@@ -124,6 +124,8 @@ pub(crate) fn record_on_mesh(
     failure: Option<&Failure>,
     groups: &ProcessGroups,
 ) -> Result<()> {
-    inspect::record(setup, batch, failure, groups.all.members()[0])?;
+    let writer = groups.all.members()[0];
+    needed::warn_of_placeholders(setup, batch.frame, writer);
+    inspect::record(setup, batch, failure, writer)?;
     vote::barrier(&*groups.all)
 }

@@ -48,13 +48,13 @@ pub struct MergedResponse {
     length: usize,
 }
 
-/// Merges forward calls, given their rollouts on the ranks of `shapes`, and what each needs. `skipped` is the smallest part
+/// Merges forward calls, given their rollouts on the ranks of `shapes`, and what each needs. `unit` is the smallest part
 /// that is left out. Collective.
 pub fn merge<'a>(
     forwards: &'a [Forward],
     rollouts: &[Rollout],
     needed: &[Needed],
-    skipped: Unit,
+    unit: Unit,
     model: &Model,
     shapes: &Shapes,
 ) -> Result<Vec<MergedBatch<'a>>> {
@@ -75,7 +75,7 @@ pub fn merge<'a>(
     let batch = |calls: Vec<usize>| {
         let first = calls[0];
         let prefixes = if model.sharing().spans_prompts() { rollouts[first].shared_prefixes(shapes)? } else { vec![] };
-        Ok(MergedBatch::new(&forwards[first], calls, rollouts, needed, skipped, &prefixes))
+        Ok(MergedBatch::new(&forwards[first], calls, rollouts, needed, unit, &prefixes))
     };
     mergeable.into_iter().map(batch).collect()
 }
@@ -132,7 +132,7 @@ impl<'a> MergedBatch<'a> {
         calls: Vec<usize>,
         rollouts: &[Rollout],
         needed: &[Needed],
-        skipped: Unit,
+        unit: Unit,
         prefixes: &[Vec<SharedPrefix>],
     ) -> Self {
         let first = calls[0];
@@ -153,7 +153,7 @@ impl<'a> MergedBatch<'a> {
             batch.prefixes.push(prefixes.get(prompt).cloned().unwrap_or_default());
             batch.responses.extend(members.into_iter().map(|(call, index)| {
                 let info = &rollouts[call].infos[index];
-                let is_skipped = skipped == Unit::Response && !needed[call].responses[index];
+                let is_skipped = unit == Unit::Response && !needed[call].responses[index];
                 MergedResponse {
                     call,
                     index,

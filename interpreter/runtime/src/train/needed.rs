@@ -13,7 +13,7 @@ use tch::{Kind, Tensor};
 
 use super::outputs;
 use crate::expr::{self, Demand, Env, Factors, ResponseMask, always_read};
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 use crate::frame::{Frame, Rollout};
 use crate::inspect;
 use crate::model::Model;
@@ -108,6 +108,26 @@ pub fn in_node(setup: &Setup, id: NodeId, forward: &Forward, frame: &Frame, mesh
     Ok(Needed { responses: Vec::try_from(votes.gt(0))?, prompts: all.prompts })
 }
 
+/// Has the `writer` of a failure's record warn if calls outside `train` may have left placeholders in it.
+pub fn warn_of_placeholders(setup: &Setup, frame: &Frame, writer: usize) {
+    let graph = setup.graph;
+    if !skips_responses(setup) || inspect::is_due(setup, frame.iteration) {
+        return;
+    }
+
+    let skips = |id: &NodeId| match &graph.dag.node(*id).kind {
+        NodeKind::Train(_) => false,
+        kind => kind.forwards().iter().any(|call| may_skip(graph, *id, call)),
+    };
+    if let Some(id) = graph.order(Scope::Step).into_iter().find(skips) {
+        let message =
+            "the record has placeholders wherever nothing reads this call, and so have values derived from it";
+        let warning =
+            Fault::new(message).at(graph.dag.node(id).span).help("`--inspect ITERATION` computes all responses");
+        setup.warn_once_by(writer, warning);
+    }
+}
+
 /// The positions of a minibatch's selected rows, by forward call.
 pub fn positions_by_forward(graph: &Graph, train: &Train, env: &Env) -> Result<Vec<BTreeSet<usize>>> {
     let roots = Vec::from_iter(train.roots());
@@ -171,17 +191,18 @@ fn read_by_step(graph: &Graph, forward: &Forward, frame: &Frame) -> Result<Vec<b
     env.values.extend(frame.read_ahead.clone());
     bind_names(graph, in_updates, &mut env)?;
 
-    let mut demand = step_demand(graph, &env, Factors::ElementWise)?;
+    let axes = graph.rollout(forward.rollout).axes();
+    let demand = step_demand(graph, &env, Factors::ElementWise)?;
     if !demand.products().is_empty() {
         let calls = kinds.iter().flat_map(|kind| kind.forwards());
         let calls = calls.filter_map(|call| Some((call, frame.input(graph, call).ok()?)));
         let mut placeholders = with_placeholders(graph, &env, calls)?;
         bind_names(graph, demand.products(), &mut placeholders)?;
         if !demand.holds_for(&placeholders)? {
-            demand = step_demand(graph, &env, Factors::Ignored)?;
+            return flags(&step_demand(graph, &env, Factors::Conditions)?, forward, &axes, &env);
         }
     }
-    flags(&demand, forward, &graph.rollout(forward.rollout).axes(), &env)
+    flags(&demand, forward, &axes, &env)
 }
 
 /// The reads of all nodes, metrics and assertions of the step.
