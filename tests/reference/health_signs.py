@@ -74,8 +74,9 @@ class Signs(unittest.TestCase):
         is_clipped = (ratio < 0.9) | (ratio > 1.2)
         if SURROGATE in loss:
             is_clipped = (ratio < 0.9) & (adv < 0) | (ratio > 1.2) & (adv > 0)
+        is_counted = (column(batch.tokens, "used") > 0) & ((adv != 0) | (SURROGATE in loss))
         expected = {
-            "policy.clipped": is_clipped[column(batch.tokens, "used") > 0].double().mean() / 2,
+            "policy.clipped": is_clipped[is_counted].double().mean() / 2,
             "roll.entropy": -old.mean(),
             "roll.truncated": 1 - column(batch.responses, "finished").mean(),
             "roll.tied_groups": (column(batch.responses, "r").view(-1, GROUP).std(1) == 0).double().mean(),

@@ -49,19 +49,21 @@ impl LossHealth {
             return Ok(health);
         }
 
-        let mut sums = ProbeSums { graph: graph.clone(), loss: train.loss, omits_zero_weights: false };
+        let mut sums = ProbeSums { graph: graph.clone(), loss: train.loss };
         let [zero, one] = [0.0, 1.0].map(|x| sums.number(x));
         for Clip { term, unclipped } in clips {
             let differs = sums.like(term, Op::Binary(Binary::Ne), vec![term, unclipped]);
             let is_clipped = sums.like(term, Op::Select, vec![differs, one, zero]);
-            health =
-                health.plus(LossHealth { clipping: sums.eval(term, [one, is_clipped], env)?, ..Default::default() });
+            // With an advantage of 0, a surrogate is unclipped whatever its ratio is. A bare clamp needs the ratio.
+            let counted = if graph.expr(term).op == Op::Clamp { Counted::Weighted } else { Counted::All };
+            let clipping = sums.eval(term, [one, is_clipped], counted, env)?;
+            health = health.plus(LossHealth { clipping, ..Default::default() });
         }
         if let Some(Regression { error, target }) = regression {
-            sums.omits_zero_weights = true;
             let [target_squared, error_squared] =
                 [target, error].map(|x| sums.like(x, Op::Binary(Binary::Mul), vec![x, x]));
-            health.regression = sums.eval(error, [one, target, target_squared, error, error_squared], env)?;
+            health.regression =
+                sums.eval(error, [one, target, target_squared, error, error_squared], Counted::Weighted, env)?;
         }
         Ok(health)
     }
@@ -167,19 +169,32 @@ fn unwrapped(graph: &Graph, mut id: ExprRef) -> ExprRef {
 struct ProbeSums {
     graph: Graph,
     loss: ExprRef,
-    /// Whether to leave out the elements with a factor of 0. A skipped response has no prediction, but its ratio counts as 1.
-    omits_zero_weights: bool,
+}
+
+/// The elements of a probe that its sums cover.
+#[derive(Clone, Copy, PartialEq)]
+enum Counted {
+    All,
+    /// Those without a factor of 0. The others may have placeholders as outputs.
+    Weighted,
 }
 
 impl ProbeSums {
     /// The sum of each quantity over the elements of `probe` that reach the loss; zeros if that path cannot be followed.
-    fn eval<const N: usize>(&mut self, probe: ExprRef, quantities: [ExprRef; N], env: &Env) -> Result<[f64; N]> {
-        let roots = Vec::from_iter(quantities.into_iter().filter_map(|quantity| self.carry_to_root(probe, quantity)));
+    fn eval<const N: usize>(
+        &mut self,
+        probe: ExprRef,
+        quantities: [ExprRef; N],
+        counted: Counted,
+        env: &Env,
+    ) -> Result<[f64; N]> {
+        let roots =
+            Vec::from_iter(quantities.into_iter().filter_map(|quantity| self.carry_to_root(probe, quantity, counted)));
         let sums = tch::no_grad(|| expr::eval_numbers(&self.graph, &roots, env))?;
         Ok(sums.try_into().unwrap_or([0.0; N]))
     }
 
-    fn carry_to_root(&mut self, probe: ExprRef, quantity: ExprRef) -> Option<ExprRef> {
+    fn carry_to_root(&mut self, probe: ExprRef, quantity: ExprRef, counted: Counted) -> Option<ExprRef> {
         let zero = self.number(0.0);
         let mut carried = HashMap::from([(probe, self.broadcast(quantity, probe))]);
         for id in subexpressions(&self.graph, self.loss).into_iter().filter(|id| *id > probe) {
@@ -192,7 +207,7 @@ impl ProbeSums {
                 _ if self.graph.expr(id).ty.elem == Elem::Bool => continue,
                 (Op::Select, _) => self.like(id, Op::Select, vec![args[0], branch(1), branch(2)]),
                 (Op::Binary(Binary::Mul), Some(mask)) => self.like(id, Op::Select, vec![mask, inner, zero]),
-                (Op::Binary(Binary::Mul), None) if self.omits_zero_weights => args
+                (Op::Binary(Binary::Mul), None) if counted == Counted::Weighted => args
                     .iter()
                     .filter(|arg| !carried.contains_key(arg))
                     .fold(self.broadcast(inner, id), |kept, weight| {
