@@ -367,7 +367,6 @@ impl OpenPass {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::estimate::lengths::RolloutLengths;
     use proptest::prelude::*;
 
     /// Prompt lengths, and response lengths by prompt.
@@ -431,15 +430,38 @@ pub(crate) mod tests {
         assert_eq!(sizes(&rows, three, 1), [3, 3, 2]);
     }
 
-    /// Rows that have one of several system prompts, in turn.
-    fn after_systems(systems: usize, system: u32, prompts: &[u32], responses: Vec<u32>) -> RolloutLengths {
-        let prefix = |prompt| vec![SharedPrefix { first: (prompt % systems) as u32, tokens: system }];
-        RolloutLengths {
-            prompts: prompts.iter().map(|own| system + own).collect(),
-            prefixes: (0..prompts.len()).map(prefix).collect(),
-            responses,
-            ..RolloutLengths::default()
+    /// Rows, and the prefix of each prompt.
+    struct WithPrefixes(Table, Vec<[SharedPrefix; 1]>);
+
+    impl Lengths for WithPrefixes {
+        fn prompts(&self) -> usize {
+            self.0.prompts()
         }
+
+        fn group(&self) -> usize {
+            self.0.group()
+        }
+
+        fn prompt(&self, prompt: usize) -> usize {
+            self.0.prompt(prompt)
+        }
+
+        fn response(&self, response: usize) -> usize {
+            self.0.response(response)
+        }
+
+        fn prefixes(&self, prompt: usize) -> &[SharedPrefix] {
+            &self.1[prompt]
+        }
+    }
+
+    /// Rows that have one of several system prompts, in turn.
+    fn after_systems(systems: usize, system: u32, prompts: &[u32], responses: Vec<u32>) -> WithPrefixes {
+        let groups = responses.chunks(responses.len() / prompts.len());
+        let groups = groups.map(|group| group.iter().map(|tokens| *tokens as usize).collect());
+        let rows = prompts.iter().map(|own| (system + own) as usize).zip(groups);
+        let prefix = |prompt| [SharedPrefix { first: (prompt % systems) as u32, tokens: system }];
+        WithPrefixes(Table(rows.collect()), (0..prompts.len()).map(prefix).collect())
     }
 
     fn growing(tokens: usize, kept: usize, recomputed: usize, coupling: Coupling) -> Budget {
@@ -480,20 +502,20 @@ pub(crate) mod tests {
         fn split_repeats_at_most_a_quarter_unless_the_ceiling_forbids(
             system in prop_oneof![0u32..600, 256u32..16385], own in prop_oneof![1u32..600, 256u32..16385],
             responses in (3u32..13).prop_flat_map(|bits| prop::collection::vec(1u32..1 << bits, 96)),
-            group in prop_oneof![Just(1), Just(8), Just(32)], systems in 1usize..4, bits in 11..16, stages in 1usize..4,
+            group in prop_oneof![Just(1), Just(8), Just(32)], systems in 1usize..4, bits in 11usize..16, stages in 1usize..4,
         ) {
             let prompts = 96 / group;
             let distinct = systems as u32 * system + prompts as u32 * own + responses.iter().sum::<u32>();
             let rows = after_systems(systems, system, &vec![own; prompts], responses);
             let passes_within = |ceiling| {
-                let budget = growing(1 << bits, ceiling, ceiling, Coupling::Response);
+                let budget = growing(1usize << bits, ceiling, ceiling, Coupling::Response);
                 split(&rows, &Vec::from_iter(0..96), budget, stages)
             };
 
             let computed: usize = passes_within(usize::MAX).iter().map(|pass| distinct_tokens(&rows, pass)).sum();
             prop_assert!((1.0..=1.25).contains(&(computed as f64 / f64::from(distinct))), "{computed}, {distinct}");
-            for pass in passes_within(2 << bits) {
-                prop_assert!(distinct_tokens(&rows, &pass) <= 2 << bits || pass.len() == 1);
+            for pass in passes_within(2usize << bits) {
+                prop_assert!(distinct_tokens(&rows, &pass) <= 2usize << bits || pass.len() == 1);
             }
         }
 

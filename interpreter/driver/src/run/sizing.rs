@@ -65,7 +65,10 @@ pub(super) fn choose(
     };
     let (pass_tokens, ceilings) = match resumed_on_same_meshes {
         Some(earlier) if device == DeviceType::Cpu => (earlier.job.pass_tokens, earlier.job.ceilings),
-        _ => (calls.pass_tokens(placement, free.unwrap_or(0)), calls.ceilings(placement, free.unwrap_or(0))),
+        _ => {
+            let stored = resumed_on_same_meshes.map_or(Ceilings::UNLIMITED, |earlier| earlier.job.ceilings);
+            (calls.pass_tokens(placement, free.unwrap_or(0)), calls.ceilings(placement, free.unwrap_or(0)).min(stored))
+        }
     };
     let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
 

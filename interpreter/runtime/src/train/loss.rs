@@ -79,7 +79,8 @@ pub(super) fn accumulate_gradient(
     }
 
     let mut loss = Loss { graph, train, env, rollouts, needed };
-    let is_single = passes.iter().all(|pass| pass.split.is_single());
+    let fit_together = passes.len() == 1 || !passes.iter().any(|pass| pass.split.has_grown);
+    let is_single = fit_together && passes.iter().all(|pass| pass.split.is_single());
     if !is_single && loss.is_separable(&passes) {
         return loss.by_micro_batch(&mut passes, model);
     }

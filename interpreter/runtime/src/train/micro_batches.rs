@@ -65,6 +65,8 @@ pub struct ReplicaBatch {
     max_micro_batches: usize,
     /// Whether a prompt and all its responses are in one micro-batch, on every replica.
     pub has_whole_groups: bool,
+    /// Whether a pass of any replica exceeds its budget. It may then take all free memory.
+    pub has_grown: bool,
 }
 
 /// The rows of one pass through the model.
@@ -100,8 +102,11 @@ impl ReplicaBatch {
         batching: Batching,
     ) -> Result<ReplicaBatch> {
         let has_output = |r: usize| batch.responses[r].has_output;
-        let schedule = Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget)
-            .swap_remove(groups.batch.group_rank());
+        let mut schedules = Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget);
+        let is_grown =
+            |pass: &Vec<usize>| pass.len() > 1 && micro_batch::distinct_tokens(batch, pass) > batching.budget.tokens;
+        let has_grown = schedules.iter().flat_map(|schedule| &schedule.micro_batches).any(is_grown);
+        let schedule = schedules.swap_remove(groups.batch.group_rank());
 
         let offsets = Vec::from_iter(rollouts.iter().map(Rollout::offsets));
         let micro_batch = |responses: &Vec<usize>| MicroBatch::new(batch, responses, rollouts, &offsets);
@@ -115,6 +120,7 @@ impl ReplicaBatch {
             micro_batches,
             max_micro_batches: schedule.most,
             has_whole_groups: schedule.has_whole_groups,
+            has_grown,
         })
     }
 
