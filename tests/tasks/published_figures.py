@@ -97,6 +97,8 @@ eval every 1 over held[H] {
   error = standard_error(x, H)
   log x: mean(x), noise: error, upper: mean(x) + 2 * error, unlogged: standard_error(3 * x, H) ^ 2
   log textbook: std(x, H) / sqrt(count(x, H)), bound: 0.5 / sqrt(count(x, H))
+  spread = std(x, H)
+  log margin: 1.96 * spread / sqrt(count(x, H))
 }
 """)
         run = self.train("errors.rlhf", "--iterations=0", "--ranks=2")
@@ -105,6 +107,7 @@ eval every 1 over held[H] {
         upper = statistics.mean(values) + 2 * error
         for name, expected in {"noise": error, "upper": upper, "unlogged": 9 * error**2, "textbook": error}.items():
             self.assertAlmostEqual(run.evals[0][name], expected, places=4, msg=name)
+        self.assertAlmostEqual(run.evals[0]["margin"], 1.96 * error, places=4)
         self.assertEqual(re.findall(r"if `(\w+)` is a margin", str(run.diagnostics)), ["bound"])
 
     def test_gain_agrees_with_the_means_if_samples_are_unscored(self):

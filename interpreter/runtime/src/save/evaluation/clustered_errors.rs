@@ -4,7 +4,7 @@
 //! that read it are evaluated again.
 
 use rlhf_comm::Combine;
-use rlhf_graph::{AxisId, Binary, ExprRef, Graph, Metric, NodeKind, Op, Reduce, Scope, Unary};
+use rlhf_graph::{AxisId, Binary, Expr, ExprRef, Graph, Metric, NodeKind, Op, Reduce, Scope, Unary};
 use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
 use rlhf_plan::job::STANDARD_ERROR;
 use tch::Tensor;
@@ -66,40 +66,45 @@ fn prompt_numbers(rows: &[EvalRow], axis: AxisId, env: &Env) -> Result<Vec<usize
     Ok(numbers.into_iter().map(|number| number as usize).collect())
 }
 
-/// The standard error of the mean of `sample` along `rows`.
+/// A `multiple` of the standard error of the mean of `sample` along `rows`.
 struct StandardError {
     id: ExprRef,
     sample: ExprRef,
     rows: AxisId,
+    multiple: f64,
 }
 
 impl StandardError {
-    /// Matches the body of `standard_error`, or `std(x, a) / sqrt(count(x, a))`.
+    /// Matches the body of `standard_error`, or `c * std(x, a) / sqrt(count(x, a))`.
     fn at(graph: &Graph, id: ExprRef) -> Option<StandardError> {
-        let args = |id: ExprRef, op: Op| Some(graph.expr(id)).filter(|expr| expr.op == op).map(|expr| &expr.args);
+        let args = |id: ExprRef, op: Op| Some(resolved(graph, id)).filter(|expr| expr.op == op).map(|expr| &expr.args);
         let left_of = |id, op: Binary, right: f64| {
             args(id, Op::Binary(op)).filter(|args| graph.expr(args[1]).op == Op::Number(right)).map(|args| args[0])
         };
-        let reduced = |id: ExprRef, wanted: Reduce| match &graph.expr(id).op {
-            Op::Reduce { op, axes, .. } if *op == wanted && axes.len() == 1 => Some((graph.expr(id).args[0], axes[0])),
+        let reduced = |id: ExprRef, wanted: Reduce| match resolved(graph, id) {
+            Expr { op: Op::Reduce { op, axes, .. }, args, .. } if *op == wanted && axes.len() == 1 => {
+                Some((args[0], axes[0]))
+            }
             _ => None,
         };
 
-        let (spread, count) = match args(id, Op::Unary(Unary::Sqrt)) {
-            Some(root) => {
-                let quotient = args(root[0], Op::Binary(Binary::Div))?;
+        let root = graph.expr(id);
+        let (multiple, spread, count) = match root.op {
+            Op::Unary(Unary::Sqrt) => {
+                let quotient = args(root.args[0], Op::Binary(Binary::Div))?;
                 let (squares, _) = reduced(quotient[0], Reduce::Mean)?;
                 let deviation = args(left_of(squares, Binary::Pow, 2.0)?, Op::Binary(Binary::Sub))?;
                 let count = left_of(left_of(quotient[1], Binary::Max, 1.0)?, Binary::Sub, 1.0)?;
-                (reduced(deviation[1], Reduce::Mean).filter(|(sample, _)| *sample == deviation[0])?, count)
+                (1.0, reduced(deviation[1], Reduce::Mean).filter(|(sample, _)| *sample == deviation[0])?, count)
             }
-            None => {
-                let quotient = args(id, Op::Binary(Binary::Div))?;
-                (reduced(quotient[0], Reduce::Std)?, args(quotient[1], Op::Unary(Unary::Sqrt))?[0])
+            Op::Binary(Binary::Div) => {
+                let (multiple, spread) = without_constant_factor(graph, root.args[0]);
+                (multiple, reduced(spread, Reduce::Std)?, args(root.args[1], Op::Unary(Unary::Sqrt))?[0])
             }
+            _ => return None,
         };
         let (sample, rows) = spread;
-        (reduced(count, Reduce::Count)? == spread).then_some(StandardError { id, sample, rows })
+        (reduced(count, Reduce::Count)? == spread).then_some(StandardError { id, sample, rows, multiple })
     }
 
     /// The error with each prompt as a cluster; none if there is only one.
@@ -119,11 +124,26 @@ impl StandardError {
             for (row, value) in scored {
                 *deviations[prompts[*row]].get_or_insert(0.0) += (value - mean) / count;
             }
-            standard_error(&Vec::from_iter(deviations.into_iter().flatten())).unwrap_or(f64::NAN)
+            self.multiple * standard_error(&Vec::from_iter(deviations.into_iter().flatten())).unwrap_or(f64::NAN)
         };
         let samples = align(&expr::eval(graph, self.sample, env)?, &[&axes[..], &[self.rows]].concat(), &env.shapes)?;
         let errors = Vec::from_iter(samples.numbers()?.chunks(positions.len()).map(error_of));
         Value::from_f64(axes.clone(), &errors, &env.shapes)
+    }
+}
+
+/// An expression, or the one that it is a name for.
+fn resolved(graph: &Graph, id: ExprRef) -> &Expr {
+    graph.definition(id).map_or(graph.expr(id), |definition| resolved(graph, definition))
+}
+
+/// `c` and `x` of a product with a constant; otherwise 1 and the expression itself.
+fn without_constant_factor(graph: &Graph, id: ExprRef) -> (f64, ExprRef) {
+    let Expr { op: Op::Binary(Binary::Mul), args, .. } = resolved(graph, id) else { return (1.0, id) };
+    match (&resolved(graph, args[0]).op, &resolved(graph, args[1]).op) {
+        (Op::Number(constant), _) => (*constant, args[1]),
+        (_, Op::Number(constant)) => (*constant, args[0]),
+        _ => (1.0, id),
     }
 }
 
