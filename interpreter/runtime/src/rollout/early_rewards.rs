@@ -128,7 +128,7 @@ impl Rewards<'_> {
 }
 
 impl EarlyCalls {
-    /// Begins the call for a response that has ended, if this rank makes it. Its text is decoded on the stream's thread.
+    /// Begins the call for a response that has ended, if this rank makes it. Its text is decoded on a thread of the stream.
     pub fn begin(&self, ended: &RoundResponse, tokens: &[u32]) {
         let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&ended.index) else {
             return;

@@ -94,6 +94,15 @@ impl RewardWorkers {
 
         self.outage.end();
         self.record(&early, retried);
+        if let Some(failure) = self.unusable_judge(&early) {
+            return Ok(vec![CallResults::failed(0, calls.len(), failure)]);
+        }
+        let asked_to_wait =
+            early.iter().flat_map(CallResults::failures).filter(|failure| !failure.retry_after.is_zero());
+        if let Some(failure) = asked_to_wait.max_by_key(|failure| failure.retry_after) {
+            self.wait(Instant::now(), failure)?;
+        }
+
         // An early failure may have been an outage that is over by now, which no probe could show. A judge's early
         // verdicts are in its cache.
         early.retain(|answer| self.calls_singly() && (is_settled(answer) || self.ends_run(answer)));
@@ -166,6 +175,16 @@ impl RewardWorkers {
             self.outage.end();
             sleep_until(Instant::now() + self.outage.pause((tries - 1).min(TRIES)));
         }
+    }
+
+    /// The failure that ends the run, if a judge has answered none of its `early` calls.
+    fn unusable_judge<'a>(&self, early: &'a [CallResults]) -> Option<&'a Failure> {
+        let failures = Vec::from_iter(early.iter().flat_map(CallResults::failures).filter(|f| f.cause > Cause::Result));
+        let has_answered = failures.len() < early.len();
+        failures
+            .into_iter()
+            .find(|failure| is_fatal(&self.reward, failure))
+            .filter(|_| !self.calls_singly() && !has_answered)
     }
 
     /// Adds the calls with a retryable failure to `retried`. Marks the service as flaky if a call has succeeded after a
