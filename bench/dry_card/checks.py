@@ -41,6 +41,8 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         return failures + unmet_alone(job, outcome)
     if job.trains and not any(has_backward_pass(rank) for rank in outcome.ranks):
         failures.append("no backward pass computed a gradient")
+    if outcome.trained_tokens > job.most_trained_tokens:
+        failures.append(f"training computed {outcome.trained_tokens:,} tokens, over {job.most_trained_tokens:,}")
     if job.all_reduce == "symmetric" and "all-reduce in symmetric memory" not in outcome.output:
         failures.append("libtorch has refused the symmetric all-reduce")
 

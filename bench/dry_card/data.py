@@ -73,9 +73,9 @@ def questions(folder: Path) -> None:
     write_questions(folder / "data/sums.held.jsonl", 16, range(30, 200))
 
 
-def long_questions(folder: Path) -> None:
-    """Questions that are about 4,096 tokens with the chat template."""
-    write_questions(folder / "data/sums.jsonl", 32, range(4066, 4067))
+def long_questions(folder: Path, tokens: int = 4096) -> None:
+    """Questions that have about so many tokens with the chat template."""
+    write_questions(folder / "data/sums.jsonl", 32, range(tokens - 30, tokens - 29))
 
 
 def episodes(folder: Path) -> None:

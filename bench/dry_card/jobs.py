@@ -54,6 +54,8 @@ class Job:
     """Whether it is known to compute gradients."""
     most_memory: float = float("inf")
     """Bytes that the allocator's peak may have."""
+    most_trained_tokens: float = float("inf")
+    """Tokens that `train policy` may compute in an iteration."""
     all_reduce: str = "nccl"
     """The value of `RLHF_ALL_REDUCE`."""
     reshards: bool = False
@@ -293,6 +295,26 @@ JOBS = {
         "Qwen3-1.7B, GRPO, 8 prompts of 4,096 tokens with 64 responses of up to 16 tokens each",
         params={"batch": "8", "group": "64", "limit": "16"},
         data=data.long_questions,
+        mean_length=12,
+    ),
+    "qlora-documents": plain(
+        ALGORITHMS / "grpo.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B, the shipped grpo with QLoRA, 16 prompts of 2,000 tokens with 8 responses of about 200 each",
+        params={"lora": "16", "bits": "4", "batch": "16", "limit": "256", "held": "none"},
+        data=partial(data.long_questions, tokens=2000),
+        card="4090",
+        iterations=1,
+        mean_length=480,
+        most_trained_tokens=70_000,
+    ),
+    "ppo-lora": plain(
+        ALGORITHMS / "ppo.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B, the shipped ppo with LoRA on one base, 2 × 8 responses of up to 16 tokens",
+        params={"task": "sums", "lora": "16", "batch": "2", "judge_at": "", "held": "none"},
+        card="4090",
+        iterations=1,
         mean_length=12,
     ),
     "tree": made_up(

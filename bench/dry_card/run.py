@@ -64,6 +64,8 @@ class Outcome:
     forecasts: dict[int, Forecast]
     """By rank."""
     only_rank: OnlyRank | None = None
+    trained_tokens: int = 0
+    """The most that `train policy` has computed in an iteration."""
 
     def forecast_error(self, rank: RankLog) -> float | None:
         """By how much the forecast exceeds the allocator's peak, as a fraction of the peak."""
@@ -180,9 +182,12 @@ def launch(job: Job, inputs: Path, words: list[str], outputs: Path) -> Outcome:
         command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
     )
     seconds = time.monotonic() - start
-    return Outcome(
-        process.returncode, process.stdout, seconds, read_sampled_tokens(out), read_logs(logs), read_forecasts(out)
-    )
+
+    steps = read_steps(out)
+    sampled = [step["sampled_tokens"] for step in steps]
+    trained = [step["tokens"]["train policy"]["computed"] for step in steps if "train policy" in step.get("tokens", {})]
+    outcome = Outcome(process.returncode, process.stdout, seconds, sampled, read_logs(logs), read_forecasts(out))
+    return replace(outcome, trained_tokens=max(trained, default=0))
 
 
 def mean_tokens(job: Job) -> float:
@@ -218,10 +223,10 @@ def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:
     )
 
 
-def read_sampled_tokens(out: Path) -> list[int]:
+def read_steps(out: Path) -> list[Json]:
     path = out / "metrics.jsonl"
     reports = map(json.loads, path.read_text().splitlines() if path.is_file() else [])
-    return [report["sampled_tokens"] for report in reports if report["kind"] == "step"]
+    return [report for report in reports if report["kind"] == "step"]
 
 
 def read_forecasts(out: Path) -> dict[int, Forecast]:
