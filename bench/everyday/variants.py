@@ -28,7 +28,9 @@ def samplers_of(job: Job) -> list[Sampler]:
 
 def batchings_of(job: Job) -> list[Batching]:
     if job.algorithm == "sft":
-        return [Batching(1)] if job.system else [Batching(1), Batching(1, "packed"), Batching(job.batch, "padding-free")]
+        return (
+            [Batching(1)] if job.system else [Batching(1), Batching(1, "packed"), Batching(job.batch, "padding-free")]
+        )
     if job.algorithm == "dpo":
         return [Batching(1)]
 

@@ -15,6 +15,8 @@ from program import EVAL_EVERY, IDENTITY_GAP, ITERATIONS
 Metrics = dict[tuple[int, str, str], Any]
 Tensors = dict[str, "array.array[float]"]
 ABSENT = "absent"
+# The automatic metrics that cover only the computed responses.
+OF_COMPUTED = (".drift", ".routing_drift", ".balance", ".clipped")
 
 
 class Tolerance(NamedTuple):
@@ -77,6 +79,8 @@ def assert_close(features: Features, folder: Path, name: str) -> list[str]:
     expected, actual = read_metrics(reference), read_metrics(run)
     for key in sorted(key for key in expected.keys() | actual.keys() if key[0] < diverged):
         a, b = expected.get(key, ABSENT), actual.get(key, ABSENT)
+        if features.get("exhaustive_reference") and key[2].endswith(OF_COMPUTED):
+            continue
         if not is_close(key, a, b, tolerance):
             raise Failure(Property.SAME_NUMBERS, f"{describe(key)} is {b} in the {name} run, {a} in the reference")
 

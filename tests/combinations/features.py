@@ -91,6 +91,8 @@ FEATURES = {
     # Data and row selection.
     "raw_prompts": Feature(0.15),
     "long_prompts": Feature(0.2),
+    # Rows begin with one of two texts, of this many tokens.
+    "shared_prefixes": Feature(0.4, [9, 70]),
     "second_data_set": Feature(0.25, ["answers", "sampled"]),
     "filter": Feature(0.25, ["column", "few", "state"]),
     "token_filter": Feature(0.25),
@@ -149,6 +151,8 @@ FEATURES = {
     "continuation": Feature(0.2, ["turn", "tokens"]),
     # The loss.
     "mean_per_response": Feature(0.5),
+    # Every term over tokens has a factor that is 0 for some groups, for some responses, or in a whole batch.
+    "zero_weights": Feature(0.5, ["groups", "responses", "batch"]),
     "coupling": Feature(0.5, ["response", "group", "pair", "batch-pick", "batch-top", "live-pick"]),
     "best_of_group": Feature(0.2, ["top", "pick"]),
     "entropy": Feature(0.25),
@@ -168,6 +172,8 @@ FEATURES = {
     "cuda": Feature(0.04),
     "symmetric_all_reduce": Feature(0.6),
     "skip_non_finite": Feature(0.08),
+    # The reference run computes every response and every prompt.
+    "exhaustive_reference": Feature(0.5),
     # A further run takes the plan that the search finds.
     "searched": Feature(0.2),
     # The interrupted run records nothing, and must still have the same weights.
@@ -223,6 +229,12 @@ SCENARIOS: list[Scenario] = [
 
 # The values that `--several-gpus` allows. Most faults in the order of launches need a pipeline or three ranks.
 SEVERAL_GPUS: Scenario = {"cuda": [True], "ranks": [2, 3, 4, 4], "deep_pipelines": [True, True, None]}
+
+# The values that `--savings` allows. A balance loss would turn most savings off, and the rest only adds runs.
+SAVINGS: Scenario = {name: FEATURES[name].values for name in ("zero_weights", "shared_prefixes")} | {
+    "exhaustive_reference": [True],
+    **{name: [None] for name in ("balance_loss", "bf16", "cuda", "engine", "searched", "branch", "interruption")},
+}
 
 
 def draw_features(seed: int, required: Scenario | None = None) -> Features:
@@ -325,6 +337,8 @@ def consistent(drawn: Features) -> Features:
 
     if get("family") not in LONG_CONTEXT_FAMILIES:
         drop("long_prompts")
+    if get("shared_prefixes") and (get("cuda") or get("family") not in LONG_CONTEXT_FAMILIES):
+        features["shared_prefixes"] = 9
     if not FAMILIES[features["family"]].experts:
         drop("balance_loss")
     elif get("balance_loss") and get("family") not in BALANCE_LOSS_FAMILIES:

@@ -58,6 +58,9 @@ def write_case(case: Case, folder: Path) -> None:
 
 
 def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
+    def prefix(row: int) -> str:
+        return (("now ", "solve ")[row % 2] * 20)[: features.get("shared_prefixes", 0)]
+
     def suffix(row: int) -> str:
         # Long prompts exceed a KV page and a chunk of a gated delta layer at the default sizes.
         return " is one?" * (2 * row + 3) if features.get("long_prompts") else "?" * (row % 5)
@@ -73,7 +76,7 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
     words = ["one ", "three ", "eleven ", "six ", "no "]
     return {
         "sums": [
-            {"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i)
+            {"question": f"{prefix(i)}{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i)
             for i in range(11)
         ],
         "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} | images(i) | source(i) for i in (7, 30, 512)],

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from cases import Case, draw_case, simplifications
 from failure import Cancelled, Failure, Property, Refused
-from features import SEVERAL_GPUS
+from features import SAVINGS, SEVERAL_GPUS
 from fixed_seeds import FIXED_SEEDS, uncovered
 from processes import cancelled
 from runs import INTERRUPTED_CODE, CaseRuns
@@ -63,6 +63,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("seeds", nargs="*", type=seed_range, help="N, or FIRST..END without END")
     parser.add_argument("--fixed", action="store_true", help="run the fixed seeds, which cover every feature")
     parser.add_argument("--several-gpus", action="store_true", help="draw only runs on two to four stand-in GPUs")
+    parser.add_argument("--savings", action="store_true", help="compare runs that save work with runs that save none")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="seeds that run at a time")
     parser.add_argument("--shrink", action="store_true", help="print the smallest program that fails in the same way")
     parser.add_argument("--into", type=Path, metavar="DIR", help="keep the files and runs of each seed in DIR/SEED")
@@ -93,7 +94,7 @@ def run_seed(seed: int, options: argparse.Namespace) -> Result | None:
     """None if the test run was cancelled first."""
     if cancelled.is_set():
         return None
-    case = draw_case(seed, SEVERAL_GPUS if options.several_gpus else None)
+    case = draw_case(seed, SEVERAL_GPUS if options.several_gpus else SAVINGS if options.savings else None)
     folder = options.into and options.into.absolute() / str(seed)
     try:
         result = run_case(case, options.rlhf, folder)

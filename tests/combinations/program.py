@@ -59,6 +59,7 @@ class Program:
 
         self.add_policy_and_data()
         self.add_rollout_and_reward()
+        self.add_weights()
         self.add_identity()
         self.add_selection()
         self.add_reward_model()
@@ -81,7 +82,9 @@ class Program:
         not_finite = ["1e-9 / (iteration - 2)"] if self.get("skip_non_finite") else []
         loss = " + ".join([*self.loss_terms, *not_finite])
         training = [*self.training, f"minimize {loss}", "log live: " + self.average("lp")]
-        training += ["assert lp <= 0"] if self.get("assertions") else []
+        training += (
+            [f"assert {'counted * ' if self.get('zero_weights') else ''}lp <= 0"] if self.get("assertions") else []
+        )
 
         step = [
             *self.before_training,
@@ -235,6 +238,15 @@ class Program:
 
         self.before_training.append("r = " + " + ".join(rewards))
 
+    def add_weights(self) -> None:
+        weights = {
+            "groups": "number(answer) % 4 / 2",
+            "responses": "(number(answer) + index(G)) % 3 / 2",
+            "batch": "number(answer) % 4 / 2 * abs(iteration - 2)",
+        }
+        if weight := weights.get(self.get("zero_weights", "")):
+            self.before_training.append(f"counted = {weight}")
+
     def add_samplers(self) -> str:
         """The first argument of `generate`."""
         match self.get("role_model"):
@@ -373,7 +385,7 @@ class Program:
         self.items.append("model anchor = frozen(policy)")
         self.forward("ref", "logp(anchor, roll)")
         self.loss_terms.append(f"{self.kl_weight} * " + self.average("k3(lp, ref)"))
-        self.metrics.append("ref: mean(ref)")
+        self.metrics.append("ref: mean(counted * ref)" if self.get("zero_weights") else "ref: mean(ref)")
         updates = {"ema": "lerp(anchor, policy, 0.3)", "periodic": "if iteration % 2 == 0 then policy else anchor"}
         if update := updates.get(self.get("reference", "")):
             self.after_training.append("next anchor = " + update)
@@ -413,6 +425,9 @@ class Program:
 
         if coupling == "pair":
             self.before_training += ["win = pick(roll, G, argmax(r, G))", "lose = pick(roll, G, argmax(-r, G))"]
+            for side in ("win", "lose"):
+                self.before_training.append(f"old_{side} = logp(policy, {side})")
+            self.metrics.append("old_margin: mean(old_win) - 0.5 * mean(old_lose)")
             self.training.append("margin = 0.1 * (sum(logp(policy, win), T) - 0.5 * sum(logp(policy, lose), T))")
         else:
             self.training.append("total = 0.1 * sum(lp, T)")
@@ -547,6 +562,8 @@ class Program:
         return ", ".join([*prompt, "with: game(answer)"] if self.get("environment") else prompt)
 
     def average(self, per_token: str, tokens: str = "T") -> str:
+        if self.get("zero_weights"):
+            per_token = f"counted * ({per_token})"
         if self.get("mean_per_response"):
             return f"mean(mean({per_token}, {tokens}), [{self.loss_rows}, G])"
         return f"mean({per_token}, [{self.loss_rows}, G, {tokens}])"

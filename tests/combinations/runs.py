@@ -72,8 +72,9 @@ class CaseRuns:
             self.run_planned()
             self.count_launches()
             assert_identity(self.folder / "planned")
+            sizes = {"RLHF_TEST_SIZES": "exhaustive"} if self.get("exhaustive_reference") else {}
             self.run_to_end(
-                "reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], {}, Property.RUNS
+                "reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], sizes, Property.RUNS
             )
             self.notes += assert_close(self.case.features, self.folder, "planned")
             if self.get("searched"):

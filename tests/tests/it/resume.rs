@@ -41,6 +41,10 @@ fn metrics_from(scene: &Scene, run: &str, from: u64) -> Vec<Value> {
     for line in &mut lines {
         let line = line.as_object_mut().expect("a line is an object");
         line.retain(|key, _| !key.contains("seconds") && key != "moved_bytes");
+        // An interrupted iteration keeps its responses, so they are not sampled again.
+        if let Some(tokens) = line.get_mut("tokens").and_then(|tokens| tokens.as_object_mut()) {
+            tokens.remove("roll");
+        }
     }
     lines
 }

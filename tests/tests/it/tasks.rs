@@ -230,3 +230,23 @@ fn slow_kept_states_and_parents_survive_many_faults() {
 fn health_signs_match_pytorch() {
     assert_passes_in("RLHF_PYTHON", "tests/reference/health_signs.py", "Signs");
 }
+
+#[test]
+fn shared_prefixes_are_computed_once() {
+    assert_script_passes("tests/tasks/less_work.py", "Prefixes");
+}
+
+#[test]
+fn unread_responses_are_skipped() {
+    assert_script_passes("tests/tasks/less_work.py", "Demand");
+}
+
+#[test]
+fn slow_adapters_share_a_frozen_base() {
+    assert_script_passes("tests/tasks/less_work.py", "SharedBase");
+}
+
+#[test]
+fn judges_and_services_are_called_early() {
+    assert_script_passes("tests/tasks/less_work.py", "EarlyCalls");
+}

@@ -63,7 +63,7 @@ fn length_rules_cover_computed_responses_selections_and_forward_prompts() {
     let top = "told = answer(top(question, B, by: level, k: 1), \"5\")[W: ..8]";
     assert_eq!(codes(&check("", top)), ["M119"]);
     let pass = answer_call("answer") + "\nlp = logp(policy, told, prompt: question)\nlog teacher: mean(lp)";
-    assert_eq!(codes(&check("", &pass)), ["M119"]);
+    assert_eq!(codes(&check("", &pass)), ["L020", "M119"]);
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub fn messages(compiled: &Compiled) -> String {
 
 /// Wraps a fragment of items or statements in a small program.
 pub fn program(fragment: &str) -> String {
-    let items = ["use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval"];
+    let items = ["use", "param", "data", "model", "reward", "env", "fn", "state", "place", "step", "eval"];
     let is_comment = |l: &&str| l.starts_with("//");
     let first = fragment.lines().find(|l| !is_comment(l)).and_then(|l| l.split_whitespace().next()).unwrap_or_default();
     if fragment.contains("data d =") {
