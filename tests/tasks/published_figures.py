@@ -98,17 +98,38 @@ eval every 1 over held[H] {
   log x: mean(x), noise: error, upper: mean(x) + 2 * error, unlogged: standard_error(3 * x, H) ^ 2
   log textbook: std(x, H) / sqrt(count(x, H)), bound: 0.5 / sqrt(count(x, H))
   spread = std(x, H)
-  log margin: 1.96 * spread / sqrt(count(x, H))
+  n = count(x, H)
+  log margin: 1.96 * spread / sqrt(n), root: sqrt(var(x, H) / count(x, H)), t: mean(x) * n ^ 0.5 / spread
+  log squares: sqrt(sum((x - mean(x)) ^ 2) / (n * (n - 1))), moments: sqrt((mean(x * x) - mean(x) ^ 2) / (n - 1))
+  log biased: var(x, H) / n * (n - 1), one: error * sqrt(n) / spread, total: n * error, fixed: spread / sqrt(40)
+  above = if x > mean(x) then 1 else 0
+  p = mean(x > mean(x))
+  log binomial: sqrt(p * (1 - p) / (n - 1)), spread: spread, per_row: spread / n, flags: standard_error(above, H)
+  log wilson: sqrt(p * (1 - p) / n + 0.96 / n ^ 2), power: 0.5 / n ^ 0.5, shrunk: var(x, H) - var(x, H) / n
 }
 """)
         run = self.train("errors.rlhf", "--iterations=0", "--ranks=2")
         values = [row["x"] for row in run.eval_rows[:10]]
+        mean = statistics.mean(values)
         error = statistics.stdev(values) / 10**0.5
-        upper = statistics.mean(values) + 2 * error
-        for name, expected in {"noise": error, "upper": upper, "unlogged": 9 * error**2, "textbook": error}.items():
-            self.assertAlmostEqual(run.evals[0][name], expected, places=4, msg=name)
-        self.assertAlmostEqual(run.evals[0]["margin"], 1.96 * error, places=4)
-        self.assertEqual(re.findall(r"if `(\w+)` is a margin", str(run.diagnostics)), ["bound"])
+        expected = {
+            **dict.fromkeys(["noise", "textbook", "root", "squares", "moments"], error),
+            **dict.fromkeys(["binomial", "flags"], statistics.stdev(float(x > mean) for x in values) / 10**0.5),
+            "upper": mean + 2 * error,
+            "unlogged": 9 * error**2,
+            "margin": 1.96 * error,
+            **dict.fromkeys(["biased", "shrunk"], statistics.pvariance(values)),
+            "one": 1,
+            "total": 40 * error,
+            "t": mean / error,
+            "spread": statistics.stdev(values * 4),
+            "per_row": statistics.stdev(values * 4) / 40,
+        }
+        for name, value in expected.items():
+            self.assertAlmostEqual(run.evals[0][name], value, delta=5e-6 * max(1, abs(value)), msg=name)
+        self.assertEqual(
+            re.findall(r"if `(\w+)` is a margin", str(run.diagnostics)), ["bound", "fixed", "wilson", "power"]
+        )
 
     def test_gain_agrees_with_the_means_if_samples_are_unscored(self):
         words = ["score=reward.py:partial", "held=held.jsonl", "eval_samples=8", "--keep-best=held_reward.pass@4"]

@@ -1,14 +1,15 @@
 //! Standard errors over the rows of an evaluation, in which the copies of a prompt are one observation.
 //!
-//! Functions are inlined in a graph, so `standard_error` is found by its form. Its value is pinned, and the names and metrics
-//! that read it are evaluated again.
+//! Each [error](StandardError) is scaled to the clustered one and pinned. The names and metrics that read it are evaluated again.
+
+use std::collections::BTreeMap;
 
 use rlhf_comm::Combine;
-use rlhf_graph::{AxisId, Binary, Expr, ExprRef, Graph, Metric, NodeKind, Op, Reduce, Scope, Unary};
+use rlhf_graph::{AxisId, ExprRef, Graph, Metric, NodeKind, Scope};
 use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
-use rlhf_plan::job::STANDARD_ERROR;
 use tch::Tensor;
 
+use super::error_formulas::{Formulas, StandardError};
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
@@ -29,17 +30,25 @@ pub(super) fn count_prompts_once(
         return Ok(());
     }
 
+    let env = &frame.env;
+    let mut corrected = BTreeMap::new();
     for metric in &graph.evals[eval].metrics {
-        let errors = graph.unfolded(metric.expr).into_iter().filter_map(|id| StandardError::at(graph, id));
-        let errors = Vec::from_iter(errors);
-        if errors.is_empty() && looks_like_an_error(graph, metric) {
+        let formulas = Formulas::of(graph, metric);
+        if formulas.has_unknown_margin() {
             setup.warn_once(own_formula_warning(metric));
         }
-        for error in errors.iter().filter(|error| graph.origin(error.rows) == axis) {
-            let value = error.clustered(graph, &prompts, &frame.env)?;
-            frame.env.pinned.insert(error.id, value);
+        for (id, error) in formulas.errors.iter().filter(|(_, error)| graph.origin(error.rows) == axis) {
+            let plain = expr::eval(graph, *id, env)?;
+            let factor = align(&clustering_factor(graph, error, &prompts, env)?, &plain.axes, &env.shapes)?;
+            corrected.insert(*id, Value::num(plain.axes.clone(), &(plain.tensor()? * factor.tensor()?)));
+        }
+        if !formulas.errors.is_empty() {
+            for id in formulas.cancelled {
+                corrected.insert(id, expr::eval(graph, id, env)?);
+            }
         }
     }
+    frame.env.pinned.extend(corrected);
 
     let pinned = frame.env.pinned.keys().copied().collect();
     let reads_error = |root: ExprRef| !graph.unfolded(root).is_disjoint(&pinned);
@@ -66,93 +75,35 @@ fn prompt_numbers(rows: &[EvalRow], axis: AxisId, env: &Env) -> Result<Vec<usize
     Ok(numbers.into_iter().map(|number| number as usize).collect())
 }
 
-/// A `multiple` of the standard error of the mean of `sample` along `rows`.
-struct StandardError {
-    id: ExprRef,
-    sample: ExprRef,
-    rows: AxisId,
-    multiple: f64,
-}
-
-impl StandardError {
-    /// Matches the body of `standard_error`, or `c * std(x, a) / sqrt(count(x, a))`.
-    fn at(graph: &Graph, id: ExprRef) -> Option<StandardError> {
-        let args = |id: ExprRef, op: Op| Some(resolved(graph, id)).filter(|expr| expr.op == op).map(|expr| &expr.args);
-        let left_of = |id, op: Binary, right: f64| {
-            args(id, Op::Binary(op)).filter(|args| graph.expr(args[1]).op == Op::Number(right)).map(|args| args[0])
-        };
-        let reduced = |id: ExprRef, wanted: Reduce| match resolved(graph, id) {
-            Expr { op: Op::Reduce { op, axes, .. }, args, .. } if *op == wanted && axes.len() == 1 => {
-                Some((args[0], axes[0]))
-            }
-            _ => None,
-        };
-
-        let root = graph.expr(id);
-        let (multiple, spread, count) = match root.op {
-            Op::Unary(Unary::Sqrt) => {
-                let quotient = args(root.args[0], Op::Binary(Binary::Div))?;
-                let (squares, _) = reduced(quotient[0], Reduce::Mean)?;
-                let deviation = args(left_of(squares, Binary::Pow, 2.0)?, Op::Binary(Binary::Sub))?;
-                let count = left_of(left_of(quotient[1], Binary::Max, 1.0)?, Binary::Sub, 1.0)?;
-                (1.0, reduced(deviation[1], Reduce::Mean).filter(|(sample, _)| *sample == deviation[0])?, count)
-            }
-            Op::Binary(Binary::Div) => {
-                let (multiple, spread) = without_constant_factor(graph, root.args[0]);
-                (multiple, reduced(spread, Reduce::Std)?, args(root.args[1], Op::Unary(Unary::Sqrt))?[0])
-            }
-            _ => return None,
-        };
-        let (sample, rows) = spread;
-        (reduced(count, Reduce::Count)? == spread).then_some(StandardError { id, sample, rows, multiple })
+/// The factor by which an error's formula changes if each prompt is a cluster; NaN if there is only one.
+fn clustering_factor(graph: &Graph, error: &StandardError, prompts: &[usize], env: &Env) -> Result<Value> {
+    let positions = env.shapes.positions(error.rows, graph.origin(error.rows))?;
+    if positions.is_empty() {
+        return Ok(Value::scalar(1.0));
     }
 
-    /// The error with each prompt as a cluster; none if there is only one.
-    fn clustered(&self, graph: &Graph, prompts: &[usize], env: &Env) -> Result<Value> {
-        let axes = &graph.expr(self.id).ty.axes;
-        let positions = env.shapes.positions(self.rows, graph.origin(self.rows))?;
-        if positions.is_empty() {
-            return expr::eval(graph, self.id, env);
+    let factor_of = |values: &[f64]| {
+        let scored = positions.iter().zip(values).filter(|(_, value)| !(env.has_unscored && value.is_nan()));
+        let mean = scored.clone().map(|(_, value)| value).sum::<f64>() / scored.clone().count() as f64;
+
+        let mut of_rows = vec![];
+        let mut of_prompts = BTreeMap::new();
+        for (row, value) in scored {
+            of_rows.push(value - mean);
+            *of_prompts.entry(prompts[*row]).or_insert(0.0) += value - mean;
         }
+        match standard_error(&Vec::from_iter(of_prompts.into_values())).zip(standard_error(&of_rows)) {
+            None => f64::NAN,
+            Some((_, 0.0)) => 1.0,
+            Some((clustered, plain)) => (clustered / plain).powf(error.power),
+        }
+    };
 
-        let error_of = |values: &[f64]| {
-            let scored = positions.iter().zip(values).filter(|(_, value)| !(env.has_unscored && value.is_nan()));
-            let count = scored.clone().count() as f64;
-            let mean = scored.clone().map(|(_, value)| value).sum::<f64>() / count;
-
-            let mut deviations = vec![None; prompts.len()];
-            for (row, value) in scored {
-                *deviations[prompts[*row]].get_or_insert(0.0) += (value - mean) / count;
-            }
-            self.multiple * standard_error(&Vec::from_iter(deviations.into_iter().flatten())).unwrap_or(f64::NAN)
-        };
-        let samples = align(&expr::eval(graph, self.sample, env)?, &[&axes[..], &[self.rows]].concat(), &env.shapes)?;
-        let errors = Vec::from_iter(samples.numbers()?.chunks(positions.len()).map(error_of));
-        Value::from_f64(axes.clone(), &errors, &env.shapes)
-    }
-}
-
-/// An expression, or the one that it is a name for.
-fn resolved(graph: &Graph, id: ExprRef) -> &Expr {
-    graph.definition(id).map_or(graph.expr(id), |definition| resolved(graph, definition))
-}
-
-/// `c` and `x` of a product with a constant; otherwise 1 and the expression itself.
-fn without_constant_factor(graph: &Graph, id: ExprRef) -> (f64, ExprRef) {
-    let Expr { op: Op::Binary(Binary::Mul), args, .. } = resolved(graph, id) else { return (1.0, id) };
-    match (&resolved(graph, args[0]).op, &resolved(graph, args[1]).op) {
-        (Op::Number(constant), _) => (*constant, args[1]),
-        (_, Op::Number(constant)) => (*constant, args[0]),
-        _ => (1.0, id),
-    }
-}
-
-/// Whether a metric is called a standard error, or has the square root of a count as one does.
-fn looks_like_an_error(graph: &Graph, metric: &Metric) -> bool {
-    let scalars = |root| graph.unfolded(root).into_iter().filter(|id| graph.expr(*id).ty.axes.is_empty());
-    let roots = scalars(metric.expr).filter(|id| graph.expr(*id).op == Op::Unary(Unary::Sqrt));
-    let is_count = |id| matches!(graph.expr(id).op, Op::Len(_) | Op::Reduce { op: Reduce::Count, .. });
-    metric.name.contains(STANDARD_ERROR) || roots.flat_map(scalars).any(is_count)
+    let sample = expr::eval(graph, error.sample, env)?;
+    let axes = Vec::from_iter(sample.axes.iter().copied().filter(|axis| *axis != error.rows));
+    let rows_last = align(&sample, &[&axes[..], &[error.rows]].concat(), &env.shapes)?;
+    let factors = Vec::from_iter(rows_last.numbers()?.chunks(positions.len()).map(factor_of));
+    Value::from_f64(axes, &factors, &env.shapes)
 }
 
 fn own_formula_warning(Metric { name, span, .. }: &Metric) -> Fault {

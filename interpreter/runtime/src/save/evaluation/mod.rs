@@ -4,6 +4,7 @@
 //! therefore bounded, whatever the number of ranks.
 
 mod clustered_errors;
+mod error_formulas;
 mod row_means;
 mod shorten;
 mod statistics;
