@@ -4,7 +4,6 @@
 //! is cached too, as `{"unread": reason}`, so that it is not paid for again.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
 use regex::{Captures, Regex};
@@ -94,50 +93,40 @@ impl JudgeClient {
 
     /// Caches the replies and returns the errors of the other prompts. All threads stop at an outage or a fatal error.
     fn ask_all(&self, cache: &ReplyCache, reward: &Reward, uncached: &[(&String, &Json)]) -> HashMap<String, Failure> {
-        let next = AtomicUsize::new(0);
         let fatal_failure = OnceLock::<Failure>::new();
-        let work = || {
-            let mut failures = vec![];
-            while let Some((key, body)) = uncached.get(next.fetch_add(1, Ordering::Relaxed)) {
-                if let Some(earlier) = fatal_failure.get() {
-                    failures.push(((*key).clone(), earlier.clone()));
-                    continue;
-                }
-                let mut failure = match self.ask(reward.result, body) {
-                    Ok((value, answer)) => {
-                        let user_message_index = usize::from(self.judge.system.is_some());
-                        let prompt = &body["messages"][user_message_index]["content"];
-                        cache.write(json!({ "key": key, "value": value, "prompt": prompt, "answer": answer }));
-                        cache.remember(key, value);
-                        continue;
-                    }
-                    Err(failure) => failure,
-                };
-
-                // If the probe fails too, the judge is down, and this prompt is not at fault.
-                let is_unclear = failure.cause == Cause::Transient && !is_cancelled();
-                if is_unclear && (fatal_failure.get().is_some() || self.probe(reward).is_err()) {
-                    failure.cause = Cause::Unavailable;
-                }
-
-                let is_fatal = match failure.cause {
-                    Cause::Unavailable | Cause::Exhausted => true,
-                    Cause::Transient | Cause::Disconnected => false,
-                    _ => reward.otherwise.is_none() || advice(&failure).is_some(),
-                };
-                if is_fatal || is_cancelled() {
-                    fatal_failure.get_or_init(|| failure.clone());
-                }
-                failures.push(((*key).clone(), failure));
+        let ask_one = |index: usize| {
+            let (key, body) = uncached[index];
+            if let Some(earlier) = fatal_failure.get() {
+                return Some((key.clone(), earlier.clone()));
             }
-            failures
-        };
+            let mut failure = match self.ask(reward.result, body) {
+                Ok((value, answer)) => {
+                    let user_message_index = usize::from(self.judge.system.is_some());
+                    let prompt = &body["messages"][user_message_index]["content"];
+                    cache.write(json!({ "key": key, "value": value, "prompt": prompt, "answer": answer }));
+                    cache.remember(key, value);
+                    return None;
+                }
+                Err(failure) => failure,
+            };
 
-        std::thread::scope(|scope| {
-            let count = http::concurrent_requests(reward).min(uncached.len());
-            let threads: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
-            threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
-        })
+            // If the probe fails too, the judge is down, and this prompt is not at fault.
+            let is_unclear = failure.cause == Cause::Transient && !is_cancelled();
+            if is_unclear && (fatal_failure.get().is_some() || self.probe(reward).is_err()) {
+                failure.cause = Cause::Unavailable;
+            }
+
+            let is_fatal = match failure.cause {
+                Cause::Unavailable | Cause::Exhausted => true,
+                Cause::Transient | Cause::Disconnected => false,
+                _ => reward.otherwise.is_none() || advice(&failure).is_some(),
+            };
+            if is_fatal || is_cancelled() {
+                fatal_failure.get_or_init(|| failure.clone());
+            }
+            Some((key.clone(), failure))
+        };
+        http::request_concurrently(reward, uncached.len(), ask_one).into_iter().flatten().collect()
     }
 
     /// Builds the body of a request. Each `{name}` in the judge's prompts is replaced by the call's argument of that

@@ -19,10 +19,32 @@ use crate::service::{MissingKey, Service};
 const SCORE_KEYS: [&str; 2] = ["scores", "rewards"];
 /// Size limit of a reply: this many bytes, plus as many per call.
 const MAX_REPLY_BYTES: u64 = 1 << 16;
+/// Requests at a time, without `workers:`.
+const DEFAULT_WORKERS: usize = 8;
 
 /// The number of requests that a judge, or a service with `per: response`, gets at a time.
 pub(crate) fn concurrent_requests(reward: &Reward) -> usize {
-    reward.workers.unwrap_or(8)
+    reward.workers.unwrap_or(DEFAULT_WORKERS)
+}
+
+/// Makes a `request` for each index below `count`, [`concurrent_requests`] at a time. The results have no order.
+pub(crate) fn request_concurrently<T: Send>(
+    reward: &Reward,
+    count: usize,
+    request: impl Fn(usize) -> T + Sync,
+) -> Vec<T> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        Vec::from_iter(indices.take_while(|index| *index < count).map(&request))
+    };
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..concurrent_requests(reward).min(count)).map(|_| scope.spawn(work)));
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
 }
 
 /// Creates the client; D312 if a variable with an API key is not set.
@@ -59,7 +81,6 @@ pub(crate) fn score(
     }
 
     // The first failure of the service as a whole stands for the calls that are not made after it.
-    let next = AtomicUsize::new(0);
     let outage = OnceLock::<Failure>::new();
     let score_one = |at: usize| {
         if let Some(failure) = outage.get() {
@@ -73,17 +94,7 @@ pub(crate) fn score(
         answer.at = at;
         answer
     };
-    let work = || {
-        let positions = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        Vec::from_iter(positions.take_while(|at| *at < calls.len()).map(score_one))
-    };
-    std::thread::scope(|scope| {
-        let threads = Vec::from_iter((0..concurrent_requests(reward).min(calls.len())).map(|_| scope.spawn(work)));
-        threads
-            .into_iter()
-            .flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-            .collect()
-    })
+    request_concurrently(reward, calls.len(), score_one)
 }
 
 /// Makes one request. `occasion` tells it from equal ones in the cache.
