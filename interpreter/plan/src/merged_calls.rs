@@ -2,7 +2,7 @@
 //!
 //! The earliest of them is the *leader*. It also computes the outputs of its *followers*, if they have its mesh.
 
-use rlhf_graph::{ExprRef, Forward, Graph, NodeId, NodeKind, RolloutId, Selection};
+use rlhf_graph::{ExprRef, Forward, ForwardOutput, Graph, NodeId, NodeKind, RolloutId, Selection};
 
 use crate::placement::Placement;
 
@@ -42,8 +42,12 @@ pub fn computed_by(graph: &Graph, placement: &Placement, id: NodeId) -> Vec<Node
 
 /// Whether two calls request the same outputs of the same distribution.
 pub fn same_head(a: &Forward, b: &Forward) -> bool {
-    let requested = |forward: &Forward| Vec::from_iter(forward.outputs.iter().map(|(output, _)| *output));
     (a.temperature, a.truncation) == (b.temperature, b.truncation) && requested(a) == requested(b)
+}
+
+/// The outputs that a call requests.
+pub fn requested(forward: &Forward) -> Vec<ForwardOutput> {
+    forward.outputs.iter().map(|(output, _)| *output).collect()
 }
 
 fn prompt_of(graph: &Graph, forward: &Forward) -> Option<ExprRef> {

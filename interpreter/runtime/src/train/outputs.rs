@@ -2,6 +2,7 @@
 
 use rlhf_graph::{Forward, ForwardOutput, Graph, ValueId};
 use rlhf_kernels::cuda::nvtx;
+use rlhf_plan::merged_calls::requested;
 use rlhf_plan::micro_batch::Lengths;
 use tch::{Device, Kind, Tensor};
 
@@ -283,9 +284,4 @@ impl RequestedHead {
             (true, true) => RequestedHead::Scalar(ValuedStates::All),
         }
     }
-}
-
-/// The outputs that a call requests.
-fn requested(forward: &Forward) -> Vec<ForwardOutput> {
-    forward.outputs.iter().map(|(o, _)| *o).collect()
 }
