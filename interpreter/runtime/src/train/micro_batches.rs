@@ -12,13 +12,14 @@ use super::merged_batch::MergedBatch;
 use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
 use crate::frame::{ResponseIndex, Rollout};
-use crate::model::{Model, ProcessGroups};
+use crate::model::{Model, PrefixSharing, ProcessGroups};
 use crate::sizes::SIZES;
 
 /// The limits by which a call divides its rows into micro-batches.
 #[derive(Clone, Copy, Debug)]
 pub struct Batching {
     budget: Budget,
+    sharing: PrefixSharing,
     /// Whether every pass has collectives among replicas (ZeRO-2, ZeRO-3, expert parallelism), so that all must run equally many.
     in_lockstep: bool,
 }
@@ -32,6 +33,7 @@ impl Batching {
                 whole_groups: model.config.balance().is_some(),
                 ..Budget::of_training(layout, tokens.min(SIZES.training_tokens), ceilings, coupling)
             },
+            sharing: model.sharing(),
             in_lockstep: model.trains_in_lockstep(),
         }
     }
@@ -46,6 +48,7 @@ impl Batching {
                 sizes.ceilings,
                 longest_prompt,
             ),
+            sharing: model.sharing(),
             in_lockstep: model.is_sharded() || model.exchanges_tokens(),
         }
     }
@@ -115,7 +118,7 @@ impl ReplicaBatch {
             micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }
 
-        schedule.micro_batches.iter().try_for_each(|responses| check_size(batch, responses, batching.budget))?;
+        micro_batches.iter().try_for_each(|micro_batch| check_size(micro_batch, batching))?;
         Ok(ReplicaBatch {
             micro_batches,
             max_micro_batches: schedule.most,
@@ -198,19 +201,29 @@ impl MicroBatch {
 }
 
 /// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.
-fn check_size(batch: &MergedBatch, responses: &[usize], budget: Budget) -> Result<()> {
-    let prompts = micro_batch::by_prompt(responses, batch.group()).count();
-    let tokens = micro_batch::distinct_tokens(batch, responses);
+fn check_size(micro_batch: &MicroBatch, Batching { budget, sharing, .. }: Batching) -> Result<()> {
+    let rows = &micro_batch.rows;
+    let prompts = rows.prompts.len();
+    let responses: usize = micro_batch.slices.iter().map(|slice| slice.responses.len()).sum();
+    let tokens = rows.total() - if sharing.spans_prompts() { repeated_prefix_tokens(rows) } else { 0 };
+
     let limit = budget.tokens.max(budget.ceiling);
     let fits = match budget.prompts {
         Some(max_prompts) => prompts <= max_prompts,
-        None => tokens <= limit || responses.len() == 1 || (budget.whole_groups && prompts == 1),
+        None => tokens <= limit || responses <= 1 || (budget.whole_groups && prompts == 1),
     };
     if fits {
         Ok(())
     } else {
         Err(Fault::internal(format!("a micro-batch of {tokens} tokens exceeds its limit of {limit}")))
     }
+}
+
+/// The tokens that prompts have in common with earlier ones, by comparing the tokens themselves.
+fn repeated_prefix_tokens(rows: &TokenBatch) -> usize {
+    let mut prompts = Vec::from_iter(rows.prompts.iter().map(|prompt| &prompt[..]));
+    prompts.sort_unstable();
+    prompts.windows(2).map(|pair| pair[0].iter().zip(pair[1]).take_while(|(a, b)| a == b).count()).sum()
 }
 
 /// A pipeline stage's work on a micro-batch.
