@@ -90,6 +90,9 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let cluster = placing::cluster(request, &validated)?;
     let (sizing, forecast, forecast_inputs) = sizing::choose(options, &validated, &placed, &shapes, &cluster, &local);
     host_memory::check(&validated, &forecast, &cluster.device, local.here(), sizing.threads)?;
+    if sizing.has_lowered_ceilings {
+        reporter.note("size  passes over long prompts have less room than before, so their sums may round differently");
+    }
     reporter.warn_of_fallback(Some(forecast.seconds));
 
     let publisher = if is_first { Publisher::requested(options, graph)? } else { None };

@@ -27,6 +27,8 @@ pub(super) struct Sizing {
     pub scoring_tokens: usize,
     pub recompute_above: Option<usize>,
     pub ceilings: Ceilings,
+    /// Whether a resumed run had higher ceilings before.
+    pub has_lowered_ceilings: bool,
     pub reduced_sizes: Option<ReducedSizes>,
     /// Bytes of host memory into which a rank may copy its tensors, so that training continues while a save is written.
     pub snapshot_memory: u64,
@@ -63,14 +65,18 @@ pub(super) fn choose(
         None => resumed_on_same_meshes
             .map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),
     };
-    let (pass_tokens, ceilings) = match resumed_on_same_meshes {
-        Some(earlier) if device == DeviceType::Cpu => (earlier.job.pass_tokens, earlier.job.ceilings),
-        _ => {
-            let stored = resumed_on_same_meshes.map_or(Ceilings::UNLIMITED, |earlier| earlier.job.ceilings);
-            (calls.pass_tokens(placement, free.unwrap_or(0)), calls.ceilings(placement, free.unwrap_or(0)).min(stored))
-        }
+    let free_bytes = free.unwrap_or(0);
+    let pass_tokens = match resumed_on_same_meshes {
+        Some(earlier) if device == DeviceType::Cpu => earlier.job.pass_tokens,
+        _ => calls.pass_tokens(placement, free_bytes),
     };
-    let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
+    let stored_ceilings = resumed_on_same_meshes.map(|earlier| earlier.job.ceilings);
+    let ceilings = match stored_ceilings {
+        Some(stored) if device == DeviceType::Cpu => stored,
+        Some(stored) => calls.resumed_ceilings(placement, free_bytes, stored),
+        None => calls.ceilings(placement, free_bytes),
+    };
+    let scoring_tokens = calls.scoring_tokens(placement, free_bytes);
 
     // Build the cost model again with the chosen sizes, for the forecast.
     let mut costs = calls.costs;
@@ -90,6 +96,7 @@ pub(super) fn choose(
         pass_tokens,
         scoring_tokens,
         ceilings,
+        has_lowered_ceilings: stored_ceilings.is_some_and(|stored| stored != ceilings),
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         reduced_sizes: may_shrink.then(|| ReducedSizes::new(&calls, placement, &occupancy)),
         snapshot_memory: match options.only_rank {

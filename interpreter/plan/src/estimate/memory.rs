@@ -468,12 +468,7 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
         _ => (copies.saturating_mul(3).div_ceil(layout.tp as u64), 1, 0),
     };
 
-    let unfused = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
-    let [delta_forward, delta_backward] = match shape.passes.fused_delta {
-        Some(elements) if width < F32 => elements.map(|count| product(&[count, width])),
-        _ => [unfused / 2, unfused],
-    };
-
+    let [delta_forward, delta_backward] = delta_transient(shape, width);
     let tp = layout.tp as u64;
     let extras = shape.extras();
     let intermediate = shape.intermediate.max(extras.widest_mlp);
@@ -495,6 +490,15 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     let largest = attention.max(delta).div_ceil(tp).max(mlp.div_ceil(tp).saturating_add(experts));
     let on_residual = product(&[extras.transient, width]).div_ceil(if layout.sp { tp } else { 1 });
     largest.saturating_add(residual).max(on_residual)
+}
+
+/// Bytes per token of the temporary tensors of a gated DeltaNet, forward and backward; 0 for a model without one.
+pub(super) fn delta_transient(shape: &ModelShape, width: u64) -> [u64; 2] {
+    let unfused = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
+    match shape.passes.fused_delta {
+        Some(elements) if width < F32 => elements.map(|count| product(&[count, width])),
+        _ => [unfused / 2, unfused],
+    }
 }
 
 /// Bytes per local token that attention needs under context parallelism: keys and values of all members in two orders, and in

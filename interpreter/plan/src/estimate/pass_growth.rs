@@ -9,9 +9,12 @@ use super::work::{Batch, Work};
 use crate::layout::{Layout, Mesh};
 use crate::micro_batch::{Ceilings, NEW_PER_REPEATED};
 use crate::placement::Placement;
+use crate::prefixes::BLOCK;
 
 /// The part of the headroom that a grown pass may fill.
 const FILLED: f64 = 0.85;
+/// The part that it may fill in a resumed run, which keeps its ceilings where it can.
+const FILLED_ON_RESUMING: f64 = 0.95;
 /// The powers of two between which ceilings lie.
 const EXPONENTS: std::ops::Range<u32> = 9..20;
 /// Ceilings between two powers of two on a GPU. A host has one: its free memory varies, and a ceiling changes the rounding.
@@ -20,16 +23,29 @@ const GPU_STEPS: usize = 8;
 impl Calls<'_> {
     /// The tokens to which passes can grow with `free` bytes per device.
     pub fn ceilings(&self, placement: &Placement, free: u64) -> Ceilings {
-        let placed = self.with_evals().filter_map(|call| Some((call, *placement.mesh(call.node)?)));
-        self.ceilings_within(&Vec::from_iter(placed), &self.memory_of(placement), free)
+        self.ceilings_within(&self.placed(placement), &self.memory_of(placement), free)
+    }
+
+    /// The `stored` ceilings of a run, lowered only where its passes no longer fit.
+    pub fn resumed_ceilings(&self, placement: &Placement, free: u64, stored: Ceilings) -> Ceilings {
+        self.ceilings_filling(FILLED_ON_RESUMING, &self.placed(placement), &self.memory_of(placement), free).min(stored)
     }
 
     pub(super) fn ceilings_within(&self, placed: &[(&Call, Mesh)], occupancy: &Occupancy, free: u64) -> Ceilings {
+        self.ceilings_filling(FILLED, placed, occupancy, free)
+    }
+
+    /// The calls of the step and of the evaluations, with their meshes.
+    pub(super) fn placed(&self, placement: &Placement) -> Vec<(&Call, Mesh)> {
+        self.with_evals().filter_map(|call| Some((call, *placement.mesh(call.node)?))).collect()
+    }
+
+    fn ceilings_filling(&self, filled: f64, placed: &[(&Call, Mesh)], occupancy: &Occupancy, free: u64) -> Ceilings {
         let steps = if self.costs.cluster.device.is_host() { 1 } else { GPU_STEPS };
         let sizes = Vec::from_iter(EXPONENTS.flat_map(|bits| (steps..2 * steps).map(move |n| (n << bits) / steps)));
         let largest = |calls: &[(&Call, Layout)], headroom: f64| {
             let fits = |tokens: &usize| {
-                calls.iter().all(|(call, layout)| self.pass_bytes(call, layout, *tokens) as f64 <= FILLED * headroom)
+                calls.iter().all(|(call, layout)| self.pass_bytes(call, layout, *tokens) as f64 <= filled * headroom)
             };
             sizes[..sizes.partition_point(fits)].last().copied().unwrap_or(0)
         };
@@ -83,6 +99,22 @@ impl Calls<'_> {
             Work::Generate(_) | Work::Reward(_) => return 0,
         };
         let bytes = |model| memory::activation_bytes(workload, model, work, layout, self.width(call));
-        call.model.map_or(0, bytes).saturating_add(self.distribution_bytes(call, layout))
+        let activations = call.model.map_or(0, bytes).saturating_add(self.padding_bytes(call, layout, tokens));
+        activations.saturating_add(self.distribution_bytes(call, layout))
+    }
+
+    /// Bytes that a gated DeltaNet needs to pad the prompts and responses of such a pass to whole chunks, at their expected lengths.
+    fn padding_bytes(&self, call: &Call, layout: &Layout, tokens: usize) -> u64 {
+        let work = self.costs.workload.rescoring(call.node, call.work).unwrap_or(call.work);
+        let (Some(model), Work::Train(batch, ..) | Work::Score(batch, _)) = (call.model, work) else { return 0 };
+        let share = batch.largest_share(layout.batch_shards());
+        let own_prompt = (share.prompt - self.costs.workload.lengths.prefix as f64).max(0.0);
+        let per_response = share.response + own_prompt / share.group.max(1.0);
+        let responses = (tokens as f64 / per_response.max(1.0)).min(share.prompts * share.group);
+        let padding = (responses + responses / share.group.max(1.0)) * BLOCK as f64;
+
+        let shape = &self.costs.workload.shapes[model.0 as usize];
+        let [forward, backward] = memory::delta_transient(shape, self.width(call));
+        (padding as u64).saturating_mul(if call.trains() { backward } else { forward }) / layout.tp as u64
     }
 }

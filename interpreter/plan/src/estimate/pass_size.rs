@@ -41,8 +41,7 @@ impl Calls<'_> {
 
     /// The largest pass without a gradient, in tokens, that fits `free` bytes per device; the planner's default at least.
     pub fn scoring_tokens(&self, placement: &Placement, free: u64) -> usize {
-        let placed = self.with_evals().filter_map(|call| Some((call, *placement.mesh(call.node)?)));
-        self.scoring_tokens_within(&placed.collect::<Vec<_>>(), &self.memory_of(placement), free)
+        self.scoring_tokens_within(&self.placed(placement), &self.memory_of(placement), free)
     }
 
     /// The budgets that a run chooses for the meshes of the step's calls, if it has all of each device's memory.

@@ -16,7 +16,7 @@ use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::logits::LogitsExchange;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
-use rlhf_plan::shape::ModelShape;
+use rlhf_plan::shape::{Mixers, ModelShape};
 
 pub const GRPO: &str = r#"
 use std.grpo { group_relative }
@@ -444,6 +444,39 @@ fn recomputation_threshold_is_the_longest_pass_that_fits() {
     let peak = sampling(shape, above, "g1").0.peak().expect("a device").total();
     let filled = peak as f64 / free as f64;
     assert!((0.9..1.0).contains(&filled), "{above} tokens fill {filled}");
+}
+
+#[test]
+fn resumed_ceilings_fall_only_if_much_memory_is_gone() {
+    const GB: u64 = 1_000_000_000;
+    let graph = reinforce(512);
+    let placement = Placement::symmetric(&graph, Layout::default());
+    with_calls(&graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
+        for free in (40..80).map(|gigabytes| gigabytes * GB) {
+            let stored = calls.ceilings(&placement, free);
+            assert_eq!(calls.resumed_ceilings(&placement, free - GB, stored), stored);
+            assert_eq!(calls.resumed_ceilings(&placement, 2 * free, stored), stored);
+            assert!(calls.resumed_ceilings(&placement, free / 2, stored).kept < stored.kept);
+        }
+    });
+}
+
+#[test]
+fn ceilings_leave_room_for_the_padding_of_delta_chunks() {
+    let dense = shape(16, 2048);
+    let mixers =
+        Mixers { parameters: 1 << 28, attention_layers: 4, state: 0, kept: 1 << 14, transient: 1 << 17, parts: 4 };
+    let ceiling = |shape, responses: &str| {
+        let graph = graph(&GRPO.replace("G: 8, T: ..512", responses));
+        let placement = Placement::symmetric(&graph, Layout::default());
+        with_calls(&graph, shape, &cluster("1:h100-80g"), |calls| calls.ceilings(&placement, 40 << 30).recomputed)
+    };
+
+    // A chunk has 64 tokens, so responses of 4 are mostly padding.
+    let [short, long] = ["G: 512, T: ..4", "G: 2, T: ..1024"];
+    let hybrid = ModelShape { mixers: Some(mixers), ..dense };
+    assert!(8 * ceiling(hybrid, short) < ceiling(hybrid, long));
+    assert!(2 * ceiling(dense, short) > ceiling(dense, long));
 }
 
 #[test]
