@@ -15,7 +15,7 @@ from unittest import mock
 import rlhf
 from compare import F32, assert_close_weights, read_lines, read_tensors
 from files import FIXTURES, write_checkpoint
-from records import assert_same_records
+from records import assert_same_records, read_record
 from row_identities import succeed
 from runs import SMALL, Scene, command, weights, write_rows
 
@@ -41,6 +41,13 @@ step over rows[B: 4], iterations: 1 {
     lp = logp(policy, roll)
     minimize LOSS
   }
+}
+"""
+REFERENCE_APART = """
+place apart on cluster(gpus: 2) {
+  roll on gpus(0, 1)
+  ref on gpus(1, 2)
+  train policy on gpus(0, 1)
 }
 """
 
@@ -99,6 +106,19 @@ class Prefixes(Compared):
         for call in ["roll", "ref", "train policy"]:
             self.assertAlmostEqual(computed("run", call), 4110, delta=20, msg=call)
         self.assertLess(self.share("run"), 0.4)
+
+    def test_two_grown_passes_are_not_held_together(self):
+        write_rows("rows.jsonl", [{"prompt": text(0, 4080), "tied": False}])
+        program = PROGRAM.replace("B: 4", "B: 1").replace(
+            "  ref =", '  other = generate(policy, "b" + prompt, min_tokens: 8)[K: 4, U: ..8]\n  ref ='
+        )
+        Path("main.rlhf").write_text(
+            program.replace("LOSS", "mean(sum(lp - ref, [G, T]) * sum(logp(policy, other), [K, U]))")
+        )
+        self.train("main.rlhf", out="run")
+
+        # The loss needs both outputs before any gradient, so each pass runs twice.
+        self.assertAlmostEqual(computed("run"), 4 * 4110, delta=80)
 
     def test_reference_reads_the_prompt_of_a_pair_once(self):
         write_rows("pairs.jsonl", [{"prompt": text(row, 200), "chosen": "yes", "rejected": "no"} for row in range(4)])
@@ -161,11 +181,40 @@ class Demand(Compared):
         self.compare("run", "main.rlhf")
         self.assertGreater(self.share("run", "ref"), 0.9)
 
-    def test_record_of_a_failure_warns_of_its_placeholders(self):
-        Path("main.rlhf").write_text(PROGRAM.replace("LOSS", "mean(lp * ref * adv)\n assert lp > 0"))
-        code, output = command("run", "main.rlhf", "--threads=1")
-        self.assertEqual(code, 1)
-        self.assertIn("the record has placeholders", output)
+    def test_record_of_a_failure_has_no_placeholders(self):
+        program = PROGRAM.replace("LOSS", "mean(lp * ref * adv)\n gap = lp - mean(ref)\n assert lp > 0")
+        Path("main.rlhf").write_text(program)
+        Path("apart.rlhf").write_text(program + REFERENCE_APART)
+        for run, *words, omitted in [
+            ("plain", "main.rlhf", {"ref", "gap"}),
+            ("apart", "apart.rlhf", {"ref", "gap"}),
+            ("inspected", "main.rlhf", "--inspect=1", set()),
+        ]:
+            code, output = command("run", *words, "--threads=1", f"--out={run}")
+            self.assertEqual(code, 1, output)
+            [record] = map(read_record, Path(run).glob("*-1-policy.json"))
+            self.assertEqual({"lp", "ref", "gap"} - {value["name"] for value in record["values"]}, omitted)
+            self.assertEqual(
+                {value["name"] for value in record["omitted"] if "--inspect 1" in value["reason"]}, omitted
+            )
+
+    def test_record_has_the_distributions_of_skipped_responses(self):
+        program = PROGRAM.replace("ref = logp(anchor, roll)", "ref = logp(anchor, roll)[V]")
+        program = program.replace("minimize", "p = logp(policy, roll)[V]\n cross = sum(exp(ref) * p, V)\n minimize")
+        for run, loss in [
+            # This loss couples a group, so training computes its unread responses too.
+            ("coupled", "mean(mean(if index(G) == 0 then 0 else cross + lp, [G, T]) ^ 2)"),
+            ("tied", "mean(if tied then 0 else cross + lp)"),
+        ]:
+            Path("main.rlhf").write_text(program.replace("LOSS", loss))
+            self.compare(run, "main.rlhf", "--inspect=1", layout="d2")
+            assert_same_records(Path(f"{run}-all"), Path(run))
+            self.assertIn(
+                "cross", [value["name"] for value in read_record(Path(run, "inspect-1-policy.json"))["values"]]
+            )
+
+        self.compare("unrecorded", "main.rlhf")
+        self.assertLess(max(self.share("unrecorded"), self.share("unrecorded", "ref")), 0.4)
 
     def test_call_that_only_a_metric_reads_is_named_and_can_be_dropped(self):
         words = ["run", "grpo", *TASK, "beta=0", "--threads=1"]

@@ -83,6 +83,8 @@ pub struct Frame {
     pub read_ahead: HashMap<ValueId, Value>,
     /// The program's values so far.
     pub env: Env,
+    /// The forward nodes whose outputs have placeholders, for responses that nothing reads.
+    pub partial_calls: BTreeSet<NodeId>,
     /// The states of the next iteration.
     pub next: HashMap<StateId, Value>,
     /// The batches of pools by their axis, and the rows that pools gain.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use rlhf_base::secrets;
-use rlhf_graph::{AxisId, Elem, Graph, NodeKind, Reduce, RolloutId};
+use rlhf_graph::{AxisId, Elem, ExprRef, Graph, NodeKind, Reduce, RolloutId};
 use rlhf_plan::batch_record::{BatchRecord, OmittedValue, RecordedValue, ValueKind};
 use rlhf_plan::needs::source_rollouts;
 use serde_json::Value as Json;
@@ -49,6 +49,10 @@ pub(super) fn build(
             omit("it holds images");
             continue;
         }
+        if let Some(reason) = entry.expr.and_then(|expr| placeholder_reason(graph, expr, batch.frame)) {
+            omit(&reason);
+            continue;
+        }
         let value = recorded_value(graph, frame, entry, token_limit, &has_gradient)?;
         let text_bytes = if is_numeric(&frame.env.values[&entry.id]) { 0 } else { value.value.to_string().len() };
         if text_bytes > text_room {
@@ -77,6 +81,16 @@ pub(super) fn build(
         rollouts: rollouts.collect::<Result<_>>()?,
         omitted,
     })
+}
+
+/// Why an expression is not recorded, if it reads the placeholders of a call.
+fn placeholder_reason(graph: &Graph, expr: ExprRef, frame: &Frame) -> Option<String> {
+    let (_, call) = graph.unfolded_values(expr).find(|(_, node)| frame.partial_calls.contains(node))?;
+    let name = &graph.dag.node(call).name;
+    Some(format!(
+        "`{name}` has left out the responses that nothing reads; `--inspect {}` computes all",
+        frame.iteration
+    ))
 }
 
 /// The part of a batch that is recorded.

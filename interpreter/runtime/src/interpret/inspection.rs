@@ -49,7 +49,6 @@ impl Rank<'_> {
 
         // The failure matters more than a record that another section has cancelled.
         let batch = InspectedBatch { frame, model: None, update: None };
-        train::warn_of_placeholders(self.setup, batch.frame, self.setup.program.reporter);
         let _ = inspect::record(self.setup, &batch, Some(&failure), self.setup.program.reporter);
         failure.fault
     }
@@ -68,7 +67,6 @@ impl Rank<'_> {
         if setup.graph.kinds().all(|kind| kind.changes().is_none())
             && let Some(failure) = inspect::first_failed(setup, &setup.graph.assertions, frame, None)?
         {
-            train::warn_of_placeholders(setup, batch.frame, reporter);
             inspect::record(setup, &batch, Some(&failure), reporter)?;
             return Err(failure.fault);
         }

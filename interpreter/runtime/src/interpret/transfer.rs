@@ -2,7 +2,7 @@
 //!
 //! A *section* is a range of ranks that run the same calls. In each section one rank, the *holder*, has the tokens and
 //! per-token values of a response; the response's *slot* determines which. Results travel as a *parcel*, a list of
-//! tensors whose last one has the call's seconds.
+//! tensors whose last one has the call's seconds, and whether it has left placeholders.
 
 use std::time::Instant;
 
@@ -79,7 +79,7 @@ impl Rank<'_> {
             };
 
             let seconds = frame.seconds.get(&node.name).copied().unwrap_or_default();
-            parcel.push(Tensor::from_slice(&[seconds]));
+            parcel.push(Tensor::from_slice(&[seconds, frame.partial_calls.contains(&id).into()]));
             self.comm.messages().send(Topic::Results(id), &parcel, to)
         })
         .map_err(|fault| fault.at(node.span))
@@ -111,8 +111,12 @@ impl Rank<'_> {
             }
             let mut parcels = self.comm.messages().receive_all(Topic::Results(id), &senders)?;
             for parcel in &mut parcels {
-                let seconds = parcel.pop().ok_or_else(missing_result)?;
-                frame.seconds.insert(node.name.clone(), seconds.double_value(&[0]));
+                let trailer = Vec::<f64>::try_from(parcel.pop().ok_or_else(missing_result)?)?;
+                let [seconds, is_partial] = trailer[..] else { return Err(missing_result()) };
+                frame.seconds.insert(node.name.clone(), seconds);
+                if is_partial != 0.0 {
+                    frame.partial_calls.insert(id);
+                }
             }
 
             match (&node.kind, &parcels[0][..]) {

@@ -124,8 +124,6 @@ pub(crate) fn record_on_mesh(
     failure: Option<&Failure>,
     groups: &ProcessGroups,
 ) -> Result<()> {
-    let writer = groups.all.members()[0];
-    needed::warn_of_placeholders(setup, batch.frame, writer);
-    inspect::record(setup, batch, failure, writer)?;
+    inspect::record(setup, batch, failure, groups.all.members()[0])?;
     vote::barrier(&*groups.all)
 }

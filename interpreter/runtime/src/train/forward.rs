@@ -47,6 +47,8 @@ pub fn forward(setup: &Setup, nodes: &[NodeId], model: &Model, frame: &mut Frame
         bind(graph, &forwards[call], model, results, frame)?;
         if inspect::is_due(setup, frame.iteration) {
             scorer.fill_in_skipped(&forwards[call], &rollouts[call], &needed[call], &mut frame.env)?;
+        } else if needed[call].responses.contains(&false) {
+            frame.partial_calls.insert(nodes[call]);
         }
     }
     Ok(())
@@ -124,9 +126,16 @@ impl Scorer<'_> {
         let is_skipped = Value::from_bool(graph.rollout(forward.rollout).axes(), &skipped.responses, &env.shapes)?;
 
         let results = self.compute(from_ref(forward), from_ref(rollout), &[skipped], &env.shapes)?.remove(0);
-        for (_, id, result) in results.into_iter().filter(|(output, ..)| *output != ForwardOutput::Distribution) {
+        for (_, id, mut result) in results {
+            let mask = align(&is_skipped, &graph.value(id).ty.axes, &env.shapes)?;
+            if let Some(distributions) = env.distributions.get_mut(&id) {
+                let by_token = mask.flags()?.f_unsqueeze(1)?.f_to_device(result.device())?;
+                *distributions =
+                    Rc::new(distributions.with_states(result.f_where_self(&by_token, &distributions.states)?));
+                result = addresses(result.size()[0] as usize);
+            }
+
             let scored = outputs::value(graph, id, &result, &env.shapes)?;
-            let mask = align(&is_skipped, &scored.axes, &env.shapes)?;
             let filled = scored.tensor()?.f_where_self(mask.flags()?, &env.values[&id].tensor()?)?;
             env.values.insert(id, Value::num(scored.axes, &filled));
         }

@@ -43,7 +43,6 @@ pub(crate) use forward::{forward, rescore};
 pub use loss::forward_backward;
 use micro_batches::Batching;
 pub(crate) use model_changes::ModelChanges;
-pub(crate) use needed::warn_of_placeholders;
 pub(crate) use outputs::distribution;
 pub use step::{OptimizerStep, RoutingMetrics, Update, update};
 

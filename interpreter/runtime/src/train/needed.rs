@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_graph::{AxisId, ExprRef, Forward, ForwardOutput, Graph, NodeId, NodeKind, Op, Scope, Train, ValueId};
+use rlhf_graph::{AxisId, ExprRef, Forward, ForwardOutput, Graph, NodeId, NodeKind, Op, Scope, TextOp, Train, ValueId};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::needs;
 use tch::{Kind, Tensor};
 
 use super::outputs;
 use crate::expr::{self, Demand, Env, Factors, ResponseMask, always_read};
-use crate::fault::{Fault, Result};
+use crate::fault::Result;
 use crate::frame::{Frame, Rollout};
 use crate::inspect;
 use crate::model::Model;
@@ -96,7 +96,7 @@ pub fn in_node(setup: &Setup, id: NodeId, forward: &Forward, frame: &Frame, mesh
         return Ok(all);
     }
 
-    // The analysis looks ahead. If an expression fails, its own node reports that.
+    // The analysis looks ahead. If an expression fails, it does so on the whole section, and its own node reports that.
     let responses = match tch::no_grad(|| read_by_step(graph, forward, frame)) {
         Err(fault) if fault.lost.is_none() => all.responses,
         responses => responses?,
@@ -106,26 +106,6 @@ pub fn in_node(setup: &Setup, id: NodeId, forward: &Forward, frame: &Frame, mesh
     let votes = Tensor::from_slice(&responses).to_kind(Kind::Int64);
     mesh.all_reduce(&votes, Combine::Max)?;
     Ok(Needed { responses: Vec::try_from(votes.gt(0))?, prompts: all.prompts })
-}
-
-/// Has the `writer` of a failure's record warn if calls outside `train` may have left placeholders in it.
-pub fn warn_of_placeholders(setup: &Setup, frame: &Frame, writer: usize) {
-    let graph = setup.graph;
-    if !skips_responses(setup) || inspect::is_due(setup, frame.iteration) {
-        return;
-    }
-
-    let skips = |id: &NodeId| match &graph.dag.node(*id).kind {
-        NodeKind::Train(_) => false,
-        kind => kind.forwards().iter().any(|call| may_skip(graph, *id, call)),
-    };
-    if let Some(id) = graph.order(Scope::Step).into_iter().find(skips) {
-        let message =
-            "the record has placeholders wherever nothing reads this call, and so have values derived from it";
-        let warning =
-            Fault::new(message).at(graph.dag.node(id).span).help("`--inspect ITERATION` computes all responses");
-        setup.warn_once_by(writer, warning);
-    }
 }
 
 /// The positions of a minibatch's selected rows, by forward call.
@@ -198,7 +178,7 @@ fn read_by_step(graph: &Graph, forward: &Forward, frame: &Frame) -> Result<Vec<b
         let calls = calls.filter_map(|call| Some((call, frame.input(graph, call).ok()?)));
         let mut placeholders = with_placeholders(graph, &env, calls)?;
         bind_names(graph, demand.products(), &mut placeholders)?;
-        if !demand.holds_for(&placeholders)? {
+        if demand.products().iter().any(|product| joins_texts(graph, *product)) || !demand.holds_for(&placeholders)? {
             return flags(&step_demand(graph, &env, Factors::Conditions)?, forward, &axes, &env);
         }
     }
@@ -232,6 +212,7 @@ fn bind_names(graph: &Graph, roots: impl IntoIterator<Item = ExprRef>, env: &mut
         if let NodeKind::Map { expr, value } = graph.dag.node(id).kind
             && !env.values.contains_key(&value)
             && env.knows(graph, expr)
+            && !joins_texts(graph, expr)
         {
             let computed = expr::eval_kept(graph, expr, env)?;
             env.values.insert(value, computed);
@@ -239,6 +220,12 @@ fn bind_names(graph: &Graph, roots: impl IntoIterator<Item = ExprRef>, env: &mut
         }
     }
     Ok(())
+}
+
+/// Whether an expression can fail on one rank alone, whose texts may become too long.
+fn joins_texts(graph: &Graph, root: ExprRef) -> bool {
+    let mut ops = expr::subexpressions(graph, root).into_iter().map(|id| &graph.expr(id).op);
+    ops.any(|op| matches!(op, Op::OnText(TextOp::Concat | TextOp::Join) | Op::JoinAlong(_)))
 }
 
 /// `env` with placeholders for the missing outputs of some calls, except distributions.
