@@ -15,8 +15,8 @@ from program import EVAL_EVERY, IDENTITY_GAP, ITERATIONS
 Metrics = dict[tuple[int, str, str], Any]
 Tensors = dict[str, "array.array[float]"]
 ABSENT = "absent"
-# The automatic metrics that cover only the computed responses.
-OF_COMPUTED = (".drift", ".routing_drift", ".balance", ".clipped")
+# The automatic metrics that cover only the computed responses. They are compared if both runs skip the same ones.
+OF_COMPUTED = (".drift", ".routing_drift", ".balance")
 
 
 class Tolerance(NamedTuple):

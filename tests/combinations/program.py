@@ -230,8 +230,8 @@ class Program:
             )
             rewards.append("given(roll.text)")
         if self.get("score_parts"):
-            self.before_training += ["scored = score(roll)", "each = reward_parts(scored)[R]"]
-            rewards += ["scored", "0.1 * sum(reward_weights(R) * (each - mean(each, G)) ^ 2, R)"]
+            self.before_training += ["scored = score(roll)", "each = reward_parts(scored)[PART]"]
+            rewards += ["scored", "0.1 * sum(reward_weights(PART) * (each - mean(each, G)) ^ 2, PART)"]
             self.advantage_terms.append("0.05 * suffix_sum(at_turns(r, T), T)")
         elif self.get("task"):
             rewards.append("score(roll)")
