@@ -49,6 +49,8 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
     for rank in outcome.ranks:
         if rank.root.peak_allocated > job.most_memory:
             failures.append(f"rank {rank.gpu}: the peak is over {job.most_memory / 1e9:.1f} GB")
+        if rank.root.bytes_to_device > job.most_loaded:
+            failures.append(f"rank {rank.gpu}: over {job.most_loaded / 1e9:.1f} GB were sent to the device")
         error = outcome.forecast_error(rank)
         if error is None:
             failures.append(f"rank {rank.gpu}: there is no forecast or no peak to compare")

@@ -54,6 +54,8 @@ class Job:
     """Whether it is known to compute gradients."""
     most_memory: float = float("inf")
     """Bytes that the allocator's peak may have."""
+    most_loaded: float = float("inf")
+    """Bytes that the host may send to a device, nearly all of which are weights."""
     most_trained_tokens: float = float("inf")
     """Tokens that `train policy` may compute in an iteration."""
     all_reduce: str = "nccl"
@@ -316,6 +318,7 @@ JOBS = {
         card="4090",
         iterations=1,
         mean_length=12,
+        most_loaded=18e9,
     ),
     "tree": made_up(
         PROGRAMS / "tree.rlhf",
