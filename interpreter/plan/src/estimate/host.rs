@@ -45,6 +45,7 @@ impl HostCosts {
         // Keep one call per model: its `train` call, if it has one.
         placed.sort_by_key(|(call, _)| (call.model.map(|model| model.0), !call.trains()));
         placed.dedup_by_key(|(call, _)| call.model);
+        let borrowers = calls.borrowers(&placed);
         for (call, mesh) in placed {
             let Some(model) = call.model else {
                 continue;
@@ -55,8 +56,10 @@ impl HostCosts {
             let shape = &workload.shapes[model.0 as usize];
             let parameters = memory::parameters(workload.graph.head(model), shape);
             let weights = parameters * memory::element_size(workload.dtype(model));
-            costs.load_bytes += weights;
-            costs.load_seconds += seconds(weights);
+            if !borrowers.contains(&model) {
+                costs.load_bytes += weights;
+                costs.load_seconds += seconds(weights);
+            }
             if call.trains() {
                 let unsharded = memory::static_memory(workload, model, &Layout::default(), Role::Trained);
                 costs.save_bytes += weights + unsharded.optimizer;

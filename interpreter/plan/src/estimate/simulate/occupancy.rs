@@ -524,6 +524,15 @@ impl Calls<'_> {
         }
         copies
     }
+
+    /// The models that read another's frozen base, given one call of each.
+    pub(crate) fn borrowers(&self, calls: &[(&Call, &Mesh)]) -> Vec<ModelId> {
+        let copies = self.copies(calls).into_iter();
+        copies
+            .filter(|copy| matches!(copy.role, Role::Borrows | Role::TrainedOnBorrowed))
+            .map(|copy| copy.model)
+            .collect()
+    }
 }
 
 /// The calls of a plan on their meshes, and what follows from that placement.
