@@ -4,6 +4,7 @@ import json
 import os
 import queue
 import random
+import re
 import signal
 import subprocess
 import threading
@@ -99,6 +100,17 @@ class Prefixes(Compared):
             write_checkpoint(FIXTURES / family, Path(family), {})
             self.compare(f"run-{family}", "sft", f"base=./{family}", "demos=demos.jsonl", "batch=8", "lr=1e-3")
             self.assertAlmostEqual(computed(f"run-{family}"), 2 * 700 + 8 * 24, delta=30, msg=family)
+
+    def test_sampling_computes_the_prefixes_of_some_prompts_once(self):
+        prompts = [text(0, 200) + text(1 + row % 2, 300) + text(9 + row, 5) for row in range(11)] + ["another"]
+        write_rows("rows.jsonl", [{"prompt": prompt, "tied": False} for prompt in prompts])
+        for family in ["qwen3", "qwen3-5", "qwen4"]:
+            write_checkpoint(FIXTURES / family, Path(family), {})
+            self.train(*overridden(["rlvr", *TASK, f"base=./{family}", "batch=12"]), out=f"run-{family}")
+
+            [step] = read_lines(Path(f"run-{family}/metrics.jsonl"))
+            self.assertLess(computed(f"run-{family}", "roll") - step["sampled_tokens"], 200 + 2 * 300 + 12 * 15)
+            self.assertLess(step["metrics"]["policy.drift"], 1e-4)
 
     def test_prompt_that_fills_a_pass_is_computed_once(self):
         write_rows("rows.jsonl", [{"prompt": text(0, 4080), "tied": False}])
@@ -234,6 +246,9 @@ class SharedBase(Compared):
         for name, *more, layout in [("tied", "d2z3"), ("heads", "base=./untied", "d2z3"), ("nf4", "bits=4", "p2")]:
             self.compare(name, *words, *more, layout=layout)
         self.assertIn("loading critic on the frozen base of policy", succeed("run", *words, "--no-save"))
+
+        plans = [succeed("plan", program, *TASK, "lora=2", "--on=1x1:h100-80g") for program in ("ppo", "rlvr")]
+        self.assertEqual(*(re.search(r"loads \S+", plan)[0] for plan in plans))
 
 
 class EarlyCalls(Compared):

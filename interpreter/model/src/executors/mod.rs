@@ -36,7 +36,7 @@ pub struct PrefillChunk<'t> {
     pub slot: usize,
     /// The number of tokens that precede the chunk in its slot.
     pub start: usize,
-    /// Another slot with the same first `start` tokens, from which they are copied before the chunk runs.
+    /// Another slot with the same first `start` tokens, whose keys and values are copied before the chunk runs.
     pub source: Option<usize>,
 }
 

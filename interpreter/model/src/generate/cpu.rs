@@ -8,7 +8,7 @@ use tch::Tensor;
 
 use super::GenerationRequest;
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
-use super::prefix_cache::PrefixCache;
+use super::prefix_cache::{PrefixCache, SharingStep};
 use super::sampling::{DrawResult, VocabParallelLogits};
 use crate::Model;
 use crate::executors::cpu_decode::{CpuExecutor, CpuHead};
@@ -122,9 +122,12 @@ impl Backend for CpuBackend<'_> {
     }
 
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
-        let (common, suffixes) = self.prefixes.insert(prompts);
-        if let Some(common) = common {
-            self.prefill_chunks(&[common])?;
+        let (steps, suffixes) = self.prefixes.insert(prompts);
+        for step in steps {
+            match step {
+                SharingStep::CopyState { from, to } => self.executor.copy_state(from, to),
+                SharingStep::Prefill(chunks) => self.prefill_chunks(&chunks)?,
+            }
         }
         let residuals = self.prefill_together(&suffixes)?;
         self.sample(&Panels::from_rows(&residuals, self.model.config.hidden), draws)

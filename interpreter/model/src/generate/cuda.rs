@@ -16,7 +16,7 @@ use tch::{Device, Kind, Tensor};
 use super::GenerationRequest;
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::device_sampler::DeviceSampler;
-use super::prefix_cache::PrefixCache;
+use super::prefix_cache::{PrefixCache, SharingStep};
 use super::sampling::DrawResult;
 use crate::Model;
 use crate::executors::cache_layout::{CacheLayout, Growth};
@@ -126,17 +126,12 @@ impl<'a> CudaBackend<'a> {
     fn reserve(&mut self, chunks: &[PrefillChunk]) -> Result<()> {
         self.layout.advance(&mut self.slots.pages, &Vec::from_iter(chunks.iter().map(PrefillChunk::growth)));
         for chunk in chunks {
-            let is_new = chunk.start == 0 || chunk.source.is_some();
-            if is_new && let Some(states) = &mut self.states {
-                let prompt = chunk.context.map(|prompt| prompt.slot);
-                states.begin(chunk.slot, chunk.source.or(prompt));
+            if chunk.start == 0
+                && let Some(states) = &mut self.states
+            {
+                states.begin(chunk.slot, chunk.context.map(|prompt| prompt.slot));
             }
-
-            let Some(source) = chunk.source else { continue };
-            if let Some(history) = &mut self.history {
-                history.begin(chunk.slot, Some(source));
-            }
-            if let Some(index_cache) = &mut self.index_cache {
+            if let Some((index_cache, source)) = self.index_cache.as_mut().zip(chunk.source) {
                 index_cache.fork(&self.slots.pages, source, chunk.slot, chunk.start);
             }
         }
@@ -229,8 +224,16 @@ impl Backend for CudaBackend<'_> {
 
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("prefill");
-        let (common, suffixes) = self.prefixes.insert(prompts);
-        self.prefill_together(common.as_slice())?;
+        let (steps, suffixes) = self.prefixes.insert(prompts);
+        for step in steps {
+            match step {
+                SharingStep::CopyState { from, to } => {
+                    self.states.iter_mut().for_each(|states| states.begin(to, Some(from)));
+                    self.history.iter_mut().for_each(|history| history.begin(to, Some(from)));
+                }
+                SharingStep::Prefill(chunks) => drop(self.prefill_together(&chunks)?),
+            }
+        }
         let residuals = self.prefill_together(&suffixes)?;
 
         let model = self.model;

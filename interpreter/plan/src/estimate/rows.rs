@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BTreeSet, BinaryHeap, HashMap};
 use std::ops::{Add, Mul};
 use std::rc::Rc;
 
@@ -353,6 +353,7 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
     let mut pairs = 0.0;
     let mut prefill = PassWork::default();
     let mut previous_prefix = None;
+    let mut cached_prefixes = BTreeSet::new();
     for &Slice { response, start, tokens: sampled } in slices {
         if running.len() == concurrent {
             now = running.pop().map_or(now, |Reverse((end, _))| end);
@@ -360,7 +361,9 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
         let prompt = rows.prompt(response / group) + start;
         let prefix = Some((response / group, start));
         let is_shared = previous_prefix == prefix;
-        let cached = previous_prefix.map_or(0, |(previous, _)| rows.shared(previous, response / group));
+        let prefixes = rows.prefixes(response / group).iter();
+        let cached = prefixes.filter(|prefix| !cached_prefixes.insert((prefix.first, prefix.tokens)));
+        let cached = cached.map(|prefix| prefix.tokens as usize).max().unwrap_or(0).min(prompt);
         previous_prefix = prefix;
         let prefilled = if is_shared { start } else { prompt - cached } as f64;
         prefill = prefill

@@ -108,18 +108,22 @@ impl<'m> CpuExecutor<'m> {
         self.work.attention.layout.allocated_tokens(self.work.attention.cache.table())
     }
 
-    /// Copies the first `tokens` tokens of slot `from` to the empty slot `to`. With recurrent states, these must be all its tokens.
+    /// Copies the keys and values of the first `tokens` tokens of slot `from` to the empty slot `to`.
     pub fn fork(&mut self, from: usize, to: usize, tokens: usize) {
         let CpuAttention { cache, layout, index_cache, .. } = &mut self.work.attention;
         layout.slots(from).zip(layout.slots(to)).for_each(|(from, to)| cache.copy(from, to, tokens));
+        if let Some(index_cache) = index_cache {
+            index_cache.fork(cache.table(), from, to, tokens);
+        }
+    }
+
+    /// Copies the recurrent state and the token history of a slot, which are those after its last token.
+    pub fn copy_state(&mut self, from: usize, to: usize) {
         if let Some(states) = &mut self.work.states {
             states.begin(to, Some(from));
         }
         if let Some(history) = &mut self.work.history {
             history.begin(to, Some(from));
-        }
-        if let Some(index_cache) = index_cache {
-            index_cache.fork(cache.table(), from, to, tokens);
         }
     }
 
