@@ -164,27 +164,36 @@ impl<'a> Demand<'a> {
     }
 
     /// The responses at which an expression can differ from 0, whatever the unknown values are.
-    fn nonzero(&mut self, id: ExprRef) -> Result<ResponseMask> {
-        if let Some(known) = self.nonzero.get(&id) {
-            return Ok(known.clone());
+    fn nonzero(&mut self, root: ExprRef) -> Result<ResponseMask> {
+        // A chain of bindings can be too deep for recursion.
+        let mut derived = BTreeSet::new();
+        let mut pending = vec![root];
+        while let Some(id) = pending.pop() {
+            if self.nonzero.contains_key(&id) || derived.contains(&id) {
+                continue;
+            }
+            if self.is_usable(id) {
+                self.nonzero.insert(id, self.mask_of(id, |x| x.ne(0.0))?);
+            } else {
+                derived.insert(id);
+                pending.extend(zeroing_operands(self.graph.expr(id)));
+            }
         }
 
         let shapes = &self.env.shapes;
-        let Expr { op, args, .. } = self.graph.expr(id);
-        let mask = match op {
-            _ if self.is_usable(id) => self.mask_of(id, |x| x.ne(0.0))?,
-            Op::Stop | Op::Unary(Unary::Neg | Unary::Abs) => self.nonzero(args[0])?,
-            Op::Binary(Binary::Mul) => self.nonzero(args[0])?.and(&self.nonzero(args[1])?, shapes)?,
-            Op::Binary(Binary::Add | Binary::Sub | Binary::Min | Binary::Max) | Op::Select => {
-                self.nonzero(args[args.len() - 2])?.or(&self.nonzero(args[args.len() - 1])?, shapes)?
-            }
-            Op::Reduce { op: Reduce::Sum | Reduce::Mean, axes, .. } => {
-                self.nonzero(args[0])?.any_along(|axis| axes.contains(&axis), shapes)?
-            }
-            _ => ResponseMask::All,
-        };
-        self.nonzero.insert(id, mask.clone());
-        Ok(mask)
+        for id in derived {
+            let expr = self.graph.expr(id);
+            let masks = &self.nonzero;
+            let mask = match (&expr.op, zeroing_operands(expr)) {
+                (Op::Reduce { axes, .. }, [x]) => masks[x].any_along(|axis| axes.contains(&axis), shapes)?,
+                (_, [x]) => masks[x].clone(),
+                (Op::Binary(Binary::Mul), [x, y]) => masks[x].and(&masks[y], shapes)?,
+                (_, [x, y]) => masks[x].or(&masks[y], shapes)?,
+                _ => ResponseMask::All,
+            };
+            self.nonzero.insert(id, mask);
+        }
+        Ok(self.nonzero[&root].clone())
     }
 
     /// The responses with any element of a known expression that passes a test.
@@ -226,6 +235,16 @@ impl<'a> Demand<'a> {
         let axes = &self.graph.expr(id).ty.axes;
         let mut ops = self.graph.exprs.iter().map(|expr| &expr.op);
         ops.any(|op| matches!(op, Op::Vocabulary(axis) | Op::Likeliest(axis) if axes.contains(axis)))
+    }
+}
+
+/// The operands that make an expression 0 if all of them are; none if it has no such operands.
+fn zeroing_operands(Expr { op, args, .. }: &Expr) -> &[ExprRef] {
+    match op {
+        Op::Stop | Op::Unary(Unary::Neg | Unary::Abs) | Op::Reduce { op: Reduce::Sum | Reduce::Mean, .. } => &args[..1],
+        Op::Binary(Binary::Mul | Binary::Add | Binary::Sub | Binary::Min | Binary::Max) => args,
+        Op::Select => &args[1..],
+        _ => &[],
     }
 }
 
