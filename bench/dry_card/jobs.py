@@ -140,6 +140,8 @@ JOBS = {
         flags=ZERO_3,
         data=data.pairs,
         gpus=4,
+        # A pair stays in one pass. Every rank is forecast for two of the longest answers, which few ranks draw.
+        known_overestimate=0.16,
     ),
     "dapo-moe": made_up(
         ALGORITHMS / "dapo.rlhf",
