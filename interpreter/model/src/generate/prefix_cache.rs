@@ -24,7 +24,7 @@ pub(super) struct PrefixCache {
     is_recurrent: bool,
     by_slot: BTreeMap<usize, Arc<[u32]>>,
     /// The least recently used comes first.
-    snapshots: VecDeque<Snapshot>,
+    snapshots: VecDeque<PrefixSnapshot>,
 }
 
 /// One step towards the state in which each new prompt lacks only its own tokens.
@@ -36,7 +36,7 @@ pub(super) enum SharingStep<'p> {
 }
 
 /// The recurrent state after the first `len` tokens of a prompt, in a slot without pages.
-struct Snapshot {
+struct PrefixSnapshot {
     prompt: Arc<[u32]>,
     len: usize,
     slot: usize,
@@ -109,7 +109,7 @@ impl PrefixCache {
 
         let has_state = |(len, source): &(usize, usize)| !self.is_recurrent || *len == self.by_slot[source].len();
         let is_usable =
-            |snapshot: &&Snapshot| snapshot.len <= with_cached.min(self.shared_len(&snapshot.prompt, tokens));
+            |snapshot: &&PrefixSnapshot| snapshot.len <= with_cached.min(self.shared_len(&snapshot.prompt, tokens));
         let snapshots = self.snapshots.iter().filter(is_usable).map(|snapshot| (snapshot.len, snapshot.slot));
         let (start, state) = shared.into_iter().filter(has_state).chain(snapshots).max().unwrap_or_default();
         if start > 0 {
@@ -158,7 +158,7 @@ impl PrefixCache {
         self.mark_used(&prompt[..len - 1]);
         let evicted = if self.snapshots.len() == SNAPSHOTS { self.snapshots.pop_front() } else { None };
         let slot = evicted.map_or(usize::MAX - self.snapshots.len(), |snapshot| snapshot.slot);
-        self.snapshots.push_back(Snapshot { prompt: prompt.clone(), len, slot });
+        self.snapshots.push_back(PrefixSnapshot { prompt: prompt.clone(), len, slot });
         slot
     }
 

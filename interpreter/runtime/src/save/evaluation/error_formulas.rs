@@ -16,13 +16,13 @@ pub(super) struct StandardError {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Statistic {
+enum SampleStatistic {
     Variance(ExprRef, AxisId),
     Count(AxisId),
 }
 
 /// The exponent of each statistic in a product. Other factors are left out.
-type Exponents = BTreeMap<Statistic, f64>;
+type Exponents = BTreeMap<SampleStatistic, f64>;
 
 /// The products in one metric.
 pub(super) struct Formulas<'a> {
@@ -48,7 +48,7 @@ impl<'a> Formulas<'a> {
     /// Whether the metric looks like a margin beyond its errors: by its name, by the root of a count, or by a spread over a constant.
     pub fn has_unknown_margin(&self) -> bool {
         let is_count = |id| matches!(self.graph.expr(id).op, Op::Reduce { op: Reduce::Count, .. });
-        let is_spread = |id| matches!(Vec::from_iter(self.products[&id].keys())[..], [Statistic::Variance(..)]);
+        let is_spread = |id| matches!(Vec::from_iter(self.products[&id].keys())[..], [SampleStatistic::Variance(..)]);
         let is_margin = |id| match self.factors(id)[..] {
             [(base, power)] if power.abs() == 0.5 => self.unexplained_scalars(base).into_iter().any(is_count),
             [(spread, _), (divisor, -1.0)] => is_spread(spread) && self.constant(divisor).is_some(),
@@ -94,10 +94,12 @@ impl<'a> Formulas<'a> {
                 self.cancelled.insert(id);
             }
             _ if statistical_factors < 2 => {}
-            [(Statistic::Variance(sample, rows), exponent), count] if count == (Statistic::Count(rows), -exponent) => {
+            [(SampleStatistic::Variance(sample, rows), exponent), count]
+                if count == (SampleStatistic::Count(rows), -exponent) =>
+            {
                 self.errors.insert(id, StandardError { sample, rows, power: 2.0 * exponent });
             }
-            [] | [(Statistic::Variance(..), _)] => {
+            [] | [(SampleStatistic::Variance(..), _)] => {
                 self.cancelled.insert(id);
             }
             _ => {}
@@ -111,7 +113,7 @@ impl<'a> Formulas<'a> {
         let Expr { op: Op::Binary(Binary::Add | Binary::Sub), args, .. } = self.graph.expr(id) else { return false };
         let mut terms = [self.exponents(args[0]), self.exponents(args[1])];
         terms.sort_by_key(Exponents::len);
-        matches!(Vec::from_iter(&terms[0])[..], [(variance @ Statistic::Variance(..), 1.0)] if terms[1].contains_key(variance))
+        matches!(Vec::from_iter(&terms[0])[..], [(variance @ SampleStatistic::Variance(..), 1.0)] if terms[1].contains_key(variance))
     }
 
     /// The operands of a product, with their powers.
@@ -136,14 +138,14 @@ impl<'a> Formulas<'a> {
             Op::Binary(Binary::Sub) if self.constant(args[1]).is_none() => self.of_moments(args[0], args[1]),
             Op::Reduce { op: op @ (Reduce::Var | Reduce::Std), .. } => self.reduced(id, *op),
             Op::Reduce { op: op @ (Reduce::Mean | Reduce::Sum), .. } => self.of_squared_deviations(id, *op),
-            _ => return Some([(Statistic::Count(self.counted(id)?), 1.0)].into()),
+            _ => return Some([(SampleStatistic::Count(self.counted(id)?), 1.0)].into()),
         };
 
         let (sample, rows) = variance?;
-        let variance = Statistic::Variance(sample, rows);
+        let variance = SampleStatistic::Variance(sample, rows);
         Some(match op {
             Op::Reduce { op: Reduce::Std, .. } => [(variance, 0.5)].into(),
-            Op::Reduce { op: Reduce::Sum, .. } => [(variance, 1.0), (Statistic::Count(rows), 1.0)].into(),
+            Op::Reduce { op: Reduce::Sum, .. } => [(variance, 1.0), (SampleStatistic::Count(rows), 1.0)].into(),
             _ => [(variance, 1.0)].into(),
         })
     }
