@@ -106,6 +106,8 @@ eval every 1 over held[H] {
   p = mean(x > mean(x))
   log binomial: sqrt(p * (1 - p) / (n - 1)), spread: spread, per_row: spread / n, flags: standard_error(above, H)
   log wilson: sqrt(p * (1 - p) / n + 0.96 / n ^ 2), power: 0.5 / n ^ 0.5, shrunk: var(x, H) - var(x, H) / n
+  lower = mean(x) - 2 * error
+  log scaled: lower * n / count(index(H), H), t_lower: lower * sqrt(n) / spread, both: error * lower * sqrt(n)
 }
 """)
         run = self.train("errors.rlhf", "--iterations=0", "--ranks=2")
@@ -122,6 +124,9 @@ eval every 1 over held[H] {
             "one": 1,
             "total": 40 * error,
             "t": mean / error,
+            "scaled": mean - 2 * error,
+            "t_lower": mean / error - 2,
+            "both": statistics.stdev(values * 4) * (mean - 2 * error),
             "spread": statistics.stdev(values * 4),
             "per_row": statistics.stdev(values * 4) / 40,
         }

@@ -30,39 +30,58 @@ pub(super) fn count_prompts_once(
         return Ok(());
     }
 
-    let env = &frame.env;
-    let mut corrected = BTreeMap::new();
+    let env = &mut frame.env;
     for metric in &graph.evals[eval].metrics {
-        let formulas = Formulas::of(graph, metric);
+        let mut formulas = Formulas::of(graph, metric);
         if formulas.has_unknown_margin() {
             setup.warn_once(own_formula_warning(metric));
         }
-        for (id, error) in formulas.errors.iter().filter(|(_, error)| graph.origin(error.rows) == axis) {
-            let plain = expr::eval(graph, *id, env)?;
-            let factor = align(&clustering_factor(graph, error, &prompts, env)?, &plain.axes, &env.shapes)?;
-            corrected.insert(*id, Value::num(plain.axes.clone(), &(plain.tensor()? * factor.tensor()?)));
-        }
-        if !formulas.errors.is_empty() {
-            for id in formulas.cancelled {
-                corrected.insert(id, expr::eval(graph, id, env)?);
+        formulas.errors.retain(|_, error| graph.origin(error.rows) == axis);
+
+        // Operands come first, so a formula sees the corrected errors within its other factors.
+        for id in formulas.to_correct() {
+            let mut value = value_over_rows(graph, &formulas, id, env)?;
+            if let Some(error) = formulas.errors.get(&id) {
+                let factor = align(&clustering_factor(graph, error, &prompts, env)?, &value.axes, &env.shapes)?;
+                value = Value::num(value.axes.clone(), &(value.tensor()? * factor.tensor()?));
             }
+            env.pinned.insert(id, value);
+            update_names(graph, eval, id, env)?;
         }
     }
-    frame.env.pinned.extend(corrected);
 
     let pinned = frame.env.pinned.keys().copied().collect();
-    let reads_error = |root: ExprRef| !graph.unfolded(root).is_disjoint(&pinned);
+    let mut readers =
+        graph.evals[eval].metrics.iter().filter(|metric| !graph.unfolded(metric.expr).is_disjoint(&pinned));
+    readers.try_for_each(|metric| frame.report_metric(graph, metric))
+}
+
+/// The value of a formula whose own parts count every row, whether or not they are pinned.
+fn value_over_rows(graph: &Graph, formulas: &Formulas, id: ExprRef, env: &Env) -> Result<Value> {
+    if let Some(definition) = graph.definition(id) {
+        return value_over_rows(graph, formulas, definition, env);
+    }
+
+    let mut with_parts = env.clone();
+    with_parts.pinned.remove(&id);
+    for part in formulas.statistical_parts(id) {
+        with_parts.pinned.insert(part, value_over_rows(graph, formulas, part, env)?);
+    }
+    expr::eval(graph, id, &with_parts)
+}
+
+/// Evaluates the names again that read a newly pinned formula.
+fn update_names(graph: &Graph, eval: usize, formula: ExprRef, env: &mut Env) -> Result<()> {
     for id in graph.order(Scope::Eval(eval as u32)) {
         if let NodeKind::Map { expr, value } = graph.dag.node(id).kind
-            && frame.env.values.contains_key(&value)
-            && reads_error(expr)
+            && env.values.contains_key(&value)
+            && graph.unfolded(expr).contains(&formula)
         {
-            let corrected = expr::eval_sharded(graph, expr, &frame.env)?;
-            frame.env.values.insert(value, corrected);
+            let corrected = expr::eval_sharded(graph, expr, env)?;
+            env.values.insert(value, corrected);
         }
     }
-    let mut readers = graph.evals[eval].metrics.iter().filter(|metric| reads_error(metric.expr));
-    readers.try_for_each(|metric| frame.report_metric(graph, metric))
+    Ok(())
 }
 
 /// The number of each row's prompt, in order of appearance, on all ranks of the section.

@@ -32,7 +32,7 @@ pub(super) struct Formulas<'a> {
     /// The products in which a variance meets its count.
     pub errors: BTreeMap<ExprRef, StandardError>,
     /// The formulas that are no errors, though a part is, such as `var / n * (n - 1)`.
-    pub cancelled: BTreeSet<ExprRef>,
+    cancelled: BTreeSet<ExprRef>,
 }
 
 impl<'a> Formulas<'a> {
@@ -43,6 +43,22 @@ impl<'a> Formulas<'a> {
             formulas.exponents(id);
         }
         formulas
+    }
+
+    /// The errors, and the formulas that cancel them, operands first.
+    pub fn to_correct(&self) -> BTreeSet<ExprRef> {
+        let cancelled = self.cancelled.iter().filter(|_| !self.errors.is_empty());
+        self.errors.keys().chain(cancelled).copied().collect()
+    }
+
+    /// The operands from which a formula has its variances and counts.
+    pub fn statistical_parts(&self, id: ExprRef) -> BTreeSet<ExprRef> {
+        let Expr { op, args, .. } = self.graph.expr(id);
+        let operands = match op {
+            Op::Binary(Binary::Add | Binary::Sub) if self.cancelled.contains(&id) => args.clone(),
+            _ => Vec::from_iter(self.factors(id).into_iter().map(|(factor, _)| factor)),
+        };
+        operands.into_iter().filter(|operand| !self.products[operand].is_empty()).collect()
     }
 
     /// Whether the metric looks like a margin beyond its errors: by its name, by the root of a count, or by a spread over a constant.
