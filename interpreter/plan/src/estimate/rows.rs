@@ -361,10 +361,15 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
         let prompt = rows.prompt(response / group) + start;
         let prefix = Some((response / group, start));
         let is_shared = previous_prefix == prefix;
-        let prefixes = rows.prefixes(response / group).iter();
-        let cached = prefixes.filter(|prefix| !cached_prefixes.insert((prefix.first, prefix.tokens)));
-        let cached = cached.map(|prefix| prefix.tokens as usize).max().unwrap_or(0).min(prompt);
         previous_prefix = prefix;
+
+        let mut cached = 0;
+        for shared in rows.prefixes(response / group) {
+            if !cached_prefixes.insert((shared.first, shared.tokens)) {
+                cached = cached.max(prompt.min(shared.tokens as usize));
+            }
+        }
+
         let prefilled = if is_shared { start } else { prompt - cached } as f64;
         prefill = prefill
             + PassWork {
