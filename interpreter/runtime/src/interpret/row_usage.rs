@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use rlhf_data::DataUse;
 use rlhf_graph::display::number::count;
-use rlhf_graph::{DataId, NodeKind, Scope};
+use rlhf_graph::{Const, DataId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 
 use super::schedule::{Load, Schedule};
@@ -119,7 +119,7 @@ impl Schedule<'_> {
             }
             for (reason, rows) in [
                 ("held out", self.setup.tables[data.0 as usize].rows_on_other_side()),
-                ("skipped by `where`", number_of(RowUsage::Filtered)),
+                (self.filter_reason().as_str(), number_of(RowUsage::Filtered)),
                 ("not drawn", number_of(RowUsage::Unread)),
             ] {
                 if rows > 0 {
@@ -127,6 +127,21 @@ impl Schedule<'_> {
                 }
             }
             events::emit(Event::Note { text });
+        }
+    }
+
+    /// Why rows are filtered out. The settings of length join the step's `where`, which a user may never have written.
+    fn filter_reason(&self) -> String {
+        let given = self.setup.graph.params.iter().filter(|param| param.overridden);
+        let settings = Vec::from_iter(given.filter_map(|param| match (param.name.as_str(), &param.value) {
+            ("skip_long", Const::Bool(true)) => Some("`skip_long=true`".to_owned()),
+            ("prompt_limit", Const::Int(limit @ 1..)) => Some(format!("`prompt_limit={limit}`")),
+            _ => None,
+        }));
+        if settings.is_empty() {
+            "skipped by `where`".into()
+        } else {
+            format!("skipped under {}", settings.join(" and "))
         }
     }
 
@@ -174,7 +189,7 @@ impl Schedule<'_> {
             text += &format!("; {} held out", table.rows_on_other_side());
         }
         if rows < table.rows() {
-            text += &format!("; {} skipped by `where`", table.rows() - rows);
+            text += &format!("; {} {}", table.rows() - rows, self.filter_reason());
         }
         if table.sources.count() > 1 {
             text += &format!("; {} sources", table.sources.count());
