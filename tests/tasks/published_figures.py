@@ -108,6 +108,8 @@ eval every 1 over held[H] {
   log wilson: sqrt(p * (1 - p) / n + 0.96 / n ^ 2), power: 0.5 / n ^ 0.5, shrunk: var(x, H) - var(x, H) / n
   lower = mean(x) - 2 * error
   log scaled: lower * n / count(index(H), H), t_lower: lower * sqrt(n) / spread, both: error * lower * sqrt(n)
+  log mirrored: sqrt(sum((mean(x) - x) ^ 2) / n / max(1, n - 1)), per_token: mean(x / sqrt(count(lp, T)))
+  log keyed: max(std(x, H, by: above) / sqrt(count(x, H, by: above))), summed: spread / sqrt(sum(above))
 }
 """)
         run = self.train("errors.rlhf", "--iterations=0", "--ranks=2")
@@ -115,7 +117,7 @@ eval every 1 over held[H] {
         mean = statistics.mean(values)
         error = statistics.stdev(values) / 10**0.5
         expected = {
-            **dict.fromkeys(["noise", "textbook", "root", "squares", "moments"], error),
+            **dict.fromkeys(["noise", "textbook", "root", "squares", "moments", "mirrored"], error),
             **dict.fromkeys(["binomial", "flags"], statistics.stdev(float(x > mean) for x in values) / 10**0.5),
             "upper": mean + 2 * error,
             "unlogged": 9 * error**2,
@@ -132,9 +134,8 @@ eval every 1 over held[H] {
         }
         for name, value in expected.items():
             self.assertAlmostEqual(run.evals[0][name], value, delta=5e-6 * max(1, abs(value)), msg=name)
-        self.assertEqual(
-            re.findall(r"if `(\w+)` is a margin", str(run.diagnostics)), ["bound", "fixed", "wilson", "power"]
-        )
+        warned = re.findall(r"if `(\w+)` is a margin", str(run.diagnostics))
+        self.assertEqual(warned, ["bound", "fixed", "wilson", "power", "keyed", "summed"])
 
     def test_gain_agrees_with_the_means_if_samples_are_unscored(self):
         words = ["score=reward.py:partial", "held=held.jsonl", "eval_samples=8", "--keep-best=held_reward.pass@4"]

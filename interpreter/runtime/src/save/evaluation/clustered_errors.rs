@@ -33,7 +33,7 @@ pub(super) fn count_prompts_once(
     let env = &mut frame.env;
     for metric in &graph.evals[eval].metrics {
         let mut formulas = Formulas::of(graph, metric);
-        if formulas.has_unknown_margin() {
+        if formulas.has_unknown_margin(axis) {
             setup.warn_once(own_formula_warning(metric));
         }
         formulas.errors.retain(|_, error| graph.origin(error.rows) == axis);

@@ -61,31 +61,44 @@ impl<'a> Formulas<'a> {
         operands.into_iter().filter(|operand| !self.products[operand].is_empty()).collect()
     }
 
-    /// Whether the metric looks like a margin beyond its errors: by its name, by the root of a count, or by a spread over a constant.
-    pub fn has_unknown_margin(&self) -> bool {
-        let is_count = |id| matches!(self.graph.expr(id).op, Op::Reduce { op: Reduce::Count, .. });
-        let is_spread = |id| matches!(Vec::from_iter(self.products[&id].keys())[..], [SampleStatistic::Variance(..)]);
+    /// Whether the metric looks like a margin beyond its errors: by its name, by the root of a count, or by a spread over a root
+    /// or a constant.
+    pub fn has_unknown_margin(&self, rows: AxisId) -> bool {
+        let reduces_rows = |id, wanted| match &self.resolved(id).op {
+            Op::Reduce { op, axes, .. } | Op::Keyed { op, axes, .. } => {
+                *op == wanted && axes.iter().any(|axis| self.graph.origin(*axis) == rows)
+            }
+            _ => false,
+        };
+        let has_count = |root| self.unexplained_parts(root).into_iter().any(|id| reduces_rows(id, Reduce::Count));
+        let is_spread = |id| {
+            matches!(Vec::from_iter(self.products[&id].keys())[..], [SampleStatistic::Variance(..)])
+                || reduces_rows(id, Reduce::Std)
+        };
+        let is_root = |id| matches!(self.resolved(id).op, Op::Unary(Unary::Sqrt));
+
         let is_margin = |id| match self.factors(id)[..] {
-            [(base, power)] if power.abs() == 0.5 => self.unexplained_scalars(base).into_iter().any(is_count),
-            [(spread, _), (divisor, -1.0)] => is_spread(spread) && self.constant(divisor).is_some(),
+            [(base, power)] if power.abs() == 0.5 => has_count(base),
+            [(spread, _), (divisor, -1.0)] => {
+                is_spread(spread) && (is_root(divisor) || self.constant(divisor).is_some())
+            }
             _ => false,
         };
         let has_name = self.errors.is_empty() && self.metric.name.contains(STANDARD_ERROR);
-        has_name || self.unexplained_scalars(self.metric.expr).into_iter().any(is_margin)
+        has_name || self.unexplained_parts(self.metric.expr).into_iter().any(is_margin)
     }
 
-    /// The scalars within `root`, outside the products that were recognised.
-    fn unexplained_scalars(&self, root: ExprRef) -> BTreeSet<ExprRef> {
-        let mut scalars = BTreeSet::new();
+    /// The expressions within `root`, outside the products that were recognised.
+    fn unexplained_parts(&self, root: ExprRef) -> BTreeSet<ExprRef> {
+        let mut parts = BTreeSet::new();
         let mut pending = vec![root];
         while let Some(id) = pending.pop() {
-            let Expr { args, ty, .. } = self.graph.expr(id);
             let is_explained = self.errors.contains_key(&id) || self.cancelled.contains(&id);
-            if ty.axes.is_empty() && !is_explained && scalars.insert(id) {
-                pending.extend(args.iter().copied().chain(self.graph.definition(id)));
+            if !is_explained && parts.insert(id) {
+                pending.extend(self.graph.expr(id).args.iter().copied().chain(self.graph.definition(id)));
             }
         }
-        scalars
+        parts
     }
 
     /// The exponents of an expression. It is classified if two of its factors have any.
@@ -171,6 +184,7 @@ impl<'a> Formulas<'a> {
         let Expr { op, args, .. } = self.resolved(id);
         match op {
             Op::Binary(Binary::Sub | Binary::Max) if self.constant(args[1]) == Some(1.0) => self.counted(args[0]),
+            Op::Binary(Binary::Max) if self.constant(args[0]) == Some(1.0) => self.counted(args[1]),
             _ => {
                 let (sample, rows) = self.reduced(id, Reduce::Count)?;
                 (self.graph.expr(sample).ty.elem != Elem::Bool).then_some(rows)
@@ -181,8 +195,9 @@ impl<'a> Formulas<'a> {
     /// `x` and its axis in the mean or sum of `(x - mean(x)) ^ 2`.
     fn of_squared_deviations(&self, id: ExprRef, reduction: Reduce) -> Option<(ExprRef, AxisId)> {
         let (squares, rows) = self.reduced(id, reduction)?;
-        let [sample, mean] = self.operands(self.squared(squares)?, Binary::Sub)?;
-        self.reduced(mean, Reduce::Mean).filter(|averaged| *averaged == (sample, rows))
+        let [left, right] = self.operands(self.squared(squares)?, Binary::Sub)?;
+        let deviation = |sample, mean| self.reduced(mean, Reduce::Mean).filter(|averaged| *averaged == (sample, rows));
+        deviation(left, right).or(deviation(right, left))
     }
 
     /// `x` and its axis, given `mean(x ^ 2)` and `mean(x) ^ 2`.
