@@ -193,27 +193,18 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     // SAFETY: all reads lie in `x` or in the `N` rows of `w`.
     unsafe {
         let mut sums = [[_mm512_setzero_ps(); P]; N];
-        // One pointer addresses three rows, as `p`, `p + pitch` and `p + 2 · pitch`; twelve would not fit the registers.
-        let mut rows: [*const f32; 4] = std::array::from_fn(|i| w.wrapping_add(3 * i * depth));
         // The next tile's weights follow these; they are prefetched while this tile is computed.
-        let mut prefetch = w.wrapping_add(N * depth);
+        let next_tile = w.wrapping_add(N * depth);
 
-        for k in 0..depth {
-            _mm_prefetch::<_MM_HINT_T1>(prefetch.cast());
-            prefetch = prefetch.wrapping_add(N);
-            let mut values = [_mm512_setzero_ps(); P];
-            for (value, x) in values.iter_mut().zip(x) {
-                *value = _mm512_load_ps(x.as_ptr().add(k).cast());
+        for pair in 0..depth / 2 {
+            let k = 2 * pair;
+            for line in (0..2 * N).step_by(WORDS) {
+                _mm_prefetch::<_MM_HINT_T1>(next_tile.wrapping_add(N.wrapping_mul(k)).wrapping_add(line).cast());
             }
-            for (n, sums) in sums.iter_mut().enumerate() {
-                let weight = _mm512_set1_ps(rows[n / 3].add(depth.wrapping_mul(n % 3)).read_unaligned());
-                for (sum, value) in sums.iter_mut().zip(values) {
-                    *sum = madd::<TERMS>(value, weight, *sum);
-                }
-            }
-            for row in &mut rows {
-                *row = row.wrapping_add(1);
-            }
+            add_words::<TERMS, P, N, 2>(x, w, k, &mut sums);
+        }
+        if depth % 2 == 1 {
+            add_words::<TERMS, P, N, 1>(x, w, depth - 1, &mut sums);
         }
 
         for (n, sums) in sums.iter().enumerate() {
@@ -223,6 +214,45 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
         }
     }
     N
+}
+
+/// Adds the products of words `k..k + K` to the sums of a [`tile`].
+///
+/// # Safety
+/// As for [`tile`], and the panels have those words.
+#[inline(always)]
+unsafe fn add_words<const TERMS: usize, const P: usize, const N: usize, const K: usize>(
+    x: [&[Lanes]; P],
+    w: *const f32,
+    k: usize,
+    sums: &mut [[__m512; P]; N],
+) {
+    let depth = x[0].len();
+    // SAFETY: all reads lie in `x` or in the `N` rows of `w`, and the assembly is empty.
+    unsafe {
+        let mut values = [[_mm512_setzero_ps(); P]; K];
+        for (word, values) in values.iter_mut().enumerate() {
+            for (value, x) in values.iter_mut().zip(x) {
+                *value = _mm512_load_ps(x.as_ptr().add(k).add(word).cast());
+            }
+        }
+
+        let mut row = w.add(k);
+        for sums in sums {
+            // One pointer walks down the rows. If the compiler saw through it, it would keep one for each row, on the stack.
+            #[allow(clippy::pointers_in_nomem_asm_block)]
+            {
+                std::arch::asm!("/* {0} */", inout(reg) row, options(pure, nomem, nostack, preserves_flags));
+            }
+            for (word, values) in values.iter().enumerate() {
+                let weight = _mm512_set1_ps(row.add(word).read_unaligned());
+                for (sum, value) in sums.iter_mut().zip(values) {
+                    *sum = madd::<TERMS>(*value, weight, *sum);
+                }
+            }
+            row = row.wrapping_add(depth);
+        }
+    }
 }
 
 /// Computes `R` rows into the first lanes of a panel; the others become 0.
