@@ -77,17 +77,17 @@ fn row_addresses<const R: usize>(a: *const f32, row_stride: usize) -> [*const f3
     std::hint::black_box(std::array::from_fn(|r| a.wrapping_add(row_stride.wrapping_mul(r))))
 }
 
-/// Defines a function that returns a [`Microkernel`] that is two vectors wide.
+/// Defines a function that returns a [`Microkernel`] that is so many vectors wide.
 macro_rules! vector_tile {
-    ($name:ident, $features:literal, $lanes:literal, $broadcast:ident, $load:ident, $store:ident, $add:ident, $madd:path) => {
+    ($name:ident, $features:literal, $vectors:literal x $lanes:literal, $broadcast:ident, $load:ident, $store:ident, $add:ident, $madd:path) => {
         #[cfg(target_arch = "x86_64")]
-        pub(super) fn $name<const R: usize>() -> Microkernel<R, { 2 * $lanes }> {
+        pub(super) fn $name<const R: usize>() -> Microkernel<R, { $vectors * $lanes }> {
             #[target_feature(enable = $features)]
             unsafe fn compute<const R: usize>(tile: &Tile) {
                 use std::arch::x86_64::*;
                 let &Tile { a, a_row_stride, a_step, mut b, b_step, depth, from, to, pitch, upcoming } = tile;
                 let rows = row_addresses::<R>(a, a_row_stride);
-                let mut sums = [[$broadcast(0.0); 2]; R];
+                let mut sums = [[$broadcast(0.0); $vectors]; R];
 
                 // SAFETY: the promise of a `Microkernel`'s caller.
                 unsafe {
@@ -98,19 +98,24 @@ macro_rules! vector_tile {
                     let mut offset = 0;
                     for k in 0..depth {
                         _mm_prefetch::<_MM_HINT_T1>(upcoming.wrapping_add(k).cast());
-                        let columns = [$load(b), $load(b.add($lanes))];
+                        let mut columns = [$broadcast(0.0); $vectors];
+                        for v in 0..$vectors {
+                            columns[v] = $load(b.add(v * $lanes));
+                        }
                         for r in 0..R {
                             let a = $broadcast(*rows[r].add(offset));
-                            sums[r] = [$madd(a, columns[0], sums[r][0]), $madd(a, columns[1], sums[r][1])];
+                            for v in 0..$vectors {
+                                sums[r][v] = $madd(a, columns[v], sums[r][v]);
+                            }
                         }
                         offset = a_step.wrapping_add(offset);
                         b = b.wrapping_add(b_step);
                     }
 
                     for r in 0..R {
-                        for half in 0..2 {
-                            let at = pitch.wrapping_mul(r).wrapping_add(half * $lanes);
-                            let mut sum = sums[r][half];
+                        for v in 0..$vectors {
+                            let at = pitch.wrapping_mul(r).wrapping_add(v * $lanes);
+                            let mut sum = sums[r][v];
                             if !from.is_null() {
                                 sum = $add($load(from.add(at)), sum);
                             }
@@ -124,9 +129,10 @@ macro_rules! vector_tile {
     };
 }
 
-vector_tile! { avx2, "avx2,fma", 8, _mm256_set1_ps, _mm256_loadu_ps, _mm256_storeu_ps, _mm256_add_ps, _mm256_fmadd_ps }
-vector_tile! { avx512, "avx512f", 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps }
-vector_tile! { avx512_bf16, "avx512f,avx512bf16", 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, crate::avx512::madd::<2> }
+vector_tile! { avx2, "avx2,fma", 2 x 8, _mm256_set1_ps, _mm256_loadu_ps, _mm256_storeu_ps, _mm256_add_ps, _mm256_fmadd_ps }
+vector_tile! { avx512, "avx512f", 2 x 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps }
+vector_tile! { avx512_wide, "avx512f", 4 x 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps }
+vector_tile! { avx512_bf16, "avx512f,avx512bf16", 2 x 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, crate::avx512::madd::<2> }
 
 /// Whether our GEMM beats libtorch's for this dtype. Only libtorch uses Intel's AMX tiles.
 #[cfg(target_arch = "x86_64")]
