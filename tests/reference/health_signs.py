@@ -61,7 +61,7 @@ class Signs(unittest.TestCase):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         write_checkpoint(FIXTURES / "llama-tied-gqa", Path("model"), {})
 
-    def check_policy(self, loss, used="n >= 0", selection="", ranks=1):
+    def check_policy(self, loss, used="n >= 0", selection="", ranks=1, has_weight=lambda row: True):
         program = PROGRAM.format(loss=loss, used=used, selection=selection)
         # The second pass of one run begins with the weights that the other has saved.
         once = train(program)
@@ -74,6 +74,7 @@ class Signs(unittest.TestCase):
         is_clipped = (ratio < 0.9) | (ratio > 1.2)
         if SURROGATE in loss:
             is_clipped = (ratio < 0.9) & (adv < 0) | (ratio > 1.2) & (adv > 0)
+        is_clipped &= torch.tensor([has_weight(token["row"]) for token in batch.tokens])
         is_counted = (column(batch.tokens, "used") > 0) & ((adv != 0) | (SURROGATE in loss))
         expected = {
             "policy.clipped": is_clipped[is_counted].double().mean() / 2,
@@ -92,6 +93,11 @@ class Signs(unittest.TestCase):
     def test_selected_rows_and_masked_responses(self):
         loss = f"mean(if index(G) > 0 then {SURROGATE} else 0, [D, G, T])"
         self.check_policy(loss, "n > 2 and index(G) > 0", "rows D = B where n > 2", ranks=2)
+
+    def test_surrogate_with_weights_of_zero(self):
+        # The share is the same whether those responses are left out, or computed for a `log`.
+        for reader in ("", "\n    log all: mean(lp)"):
+            self.check_policy(f"mean(n % 2 * {SURROGATE}, [B, G, T]){reader}", has_weight=lambda row: row % 2 == 1)
 
     def test_clipped_weight_of_cispo(self):
         self.check_policy("-mean(stop(near) * adv * lp)")

@@ -54,16 +54,16 @@ impl LossHealth {
         for Clip { term, unclipped } in clips {
             let differs = sums.like(term, Op::Binary(Binary::Ne), vec![term, unclipped]);
             let is_clipped = sums.like(term, Op::Select, vec![differs, one, zero]);
-            // With an advantage of 0, a surrogate is unclipped whatever its ratio is. A bare clamp needs the ratio.
+            // With an advantage or a weight of 0, a surrogate is unclipped whatever its ratio is. A bare clamp needs the ratio.
             let counted = if graph.expr(term).op == Op::Clamp { Counted::Weighted } else { Counted::All };
-            let clipping = sums.eval(term, [one, is_clipped], counted, env)?;
+            let clipping = sums.eval(term, [(one, counted), (is_clipped, Counted::Weighted)], env)?;
             health = health.plus(LossHealth { clipping, ..Default::default() });
         }
         if let Some(Regression { error, target }) = regression {
             let [target_squared, error_squared] =
                 [target, error].map(|x| sums.like(x, Op::Binary(Binary::Mul), vec![x, x]));
-            health.regression =
-                sums.eval(error, [one, target, target_squared, error, error_squared], Counted::Weighted, env)?;
+            let quantities = [one, target, target_squared, error, error_squared].map(|x| (x, Counted::Weighted));
+            health.regression = sums.eval(error, quantities, env)?;
         }
         Ok(health)
     }
@@ -184,12 +184,12 @@ impl ProbeSums {
     fn eval<const N: usize>(
         &mut self,
         probe: ExprRef,
-        quantities: [ExprRef; N],
-        counted: Counted,
+        quantities: [(ExprRef, Counted); N],
         env: &Env,
     ) -> Result<[f64; N]> {
         let roots =
-            Vec::from_iter(quantities.into_iter().filter_map(|quantity| self.carry_to_root(probe, quantity, counted)));
+            quantities.into_iter().filter_map(|(quantity, counted)| self.carry_to_root(probe, quantity, counted));
+        let roots = Vec::from_iter(roots);
         let sums = tch::no_grad(|| expr::eval_numbers(&self.graph, &roots, env))?;
         Ok(sums.try_into().unwrap_or([0.0; N]))
     }
