@@ -17,6 +17,9 @@ pub const GPU_CHUNK_TOKENS: usize = 2048;
 /// Elements of the keys that a decode step of sparse attention gathers at a time on a GPU, unless one row has more.
 pub const GATHERED_KEY_ELEMENTS: usize = 1 << 26;
 
+/// The most recurrent states that sampling keeps, beside the cache, for prefixes that later prompts may share.
+pub const PREFIX_SNAPSHOTS: usize = 4;
+
 /// A prompt stays cached until its slowest response ends. So more prompts are cached than if each group ended together,
 /// by up to this factor.
 const STRAGGLERS: usize = 3;

@@ -7,13 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rlhf_image::tokens::{SequenceImages, without_last_image};
+use rlhf_plan::kv_cache::PREFIX_SNAPSHOTS;
 
 use crate::Model;
 use crate::executors::{PrefillChunk, SlotPrompts};
 use crate::sizes::SIZES;
-
-/// Snapshots at most. They are outside the cache's budget, and each takes the state of one response.
-const SNAPSHOTS: usize = 4;
 
 /// The prompts in the KV cache, from which later ones can copy a prefix.
 pub(super) struct PrefixCache {
@@ -156,7 +154,7 @@ impl PrefixCache {
     /// Returns the slot of a new snapshot. These slots count down from the largest, which no sequence has.
     fn add_snapshot(&mut self, prompt: &Arc<[u32]>, len: usize) -> usize {
         self.mark_used(&prompt[..len - 1]);
-        let evicted = if self.snapshots.len() == SNAPSHOTS { self.snapshots.pop_front() } else { None };
+        let evicted = if self.snapshots.len() == PREFIX_SNAPSHOTS { self.snapshots.pop_front() } else { None };
         let slot = evicted.map_or(usize::MAX - self.snapshots.len(), |snapshot| snapshot.slot);
         self.snapshots.push_back(PrefixSnapshot { prompt: prompt.clone(), len, slot });
         slot

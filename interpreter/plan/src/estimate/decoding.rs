@@ -14,7 +14,7 @@ use crate::shape::ModelShape;
 /// The needs of one call on each of its devices, with responses at their limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Decoding {
-    /// Bytes beside the cache: activations of a prefill, logits, and weights gathered under ZeRO-3.
+    /// Bytes beside the cache: activations of a prefill, logits, the states of shared prefixes, and weights gathered under ZeRO-3.
     pub buffers: u64,
     /// Bytes of its CUDA graphs, which outlast the call.
     pub graphs: u64,
@@ -101,11 +101,16 @@ impl Decoding {
         // Shards arrive in one buffer, and are joined in another.
         let exchanged = product(&[whole_rows, shape.vocab, 2, F32]);
 
+        // A snapshot is taken where two prompts part.
+        let state = product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]);
+        let snapshots = (replica_batch.prompts as usize).saturating_sub(1).min(kv_cache::PREFIX_SNAPSHOTS);
+
         let buffers = memory::prefill(shape, prefill as u64, layout, width)
             .max(memory::tower_pass(shape, width))
             .max(exchanged)
             .max(if is_host { 0 } else { gathered_keys(shape, layout, step_rows, &replica_batch, width) })
             .saturating_add(logits)
+            .saturating_add(product(&[snapshots as u64, state]))
             .saturating_add(memory::gathered(workload, *model, layout));
         Some(Decoding {
             buffers,
@@ -117,7 +122,7 @@ impl Decoding {
                 memory::cached_elements(shape, layout, &calls.costs.cluster.device),
                 width,
             ]),
-            state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
+            state,
             least: size(1, 1),
             wanted: size(prompts, responses),
             groups,

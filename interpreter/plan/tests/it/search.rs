@@ -375,6 +375,17 @@ fn kv_cache_takes_free_memory_up_to_what_responses_need() {
 }
 
 #[test]
+fn sampling_counts_the_recurrent_states_of_shared_prefixes() {
+    const STATE: u64 = 1 << 28;
+    let [(small, cache), (large, _)] = [STATE, 2 * STATE].map(|state| {
+        let mixers = Mixers { parameters: 1 << 28, attention_layers: 4, state, kept: 1, transient: 1, parts: 4 };
+        let (forecast, cache) = sampling(ModelShape { mixers: Some(mixers), ..shape(16, 2048) }, 64, "g8");
+        (forecast.peak().expect("a device").total(), cache)
+    });
+    assert_eq!(large - small, (cache.capacity.sequences as u64 + 4) * STATE * 4);
+}
+
+#[test]
 fn kv_cache_limits_concurrency_when_full() {
     let (forecast, cache) = sampling(shape(16, 2048), 16384, "d1");
     let running = cache.capacity.tokens / (16384 + 256 / 8);
