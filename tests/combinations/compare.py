@@ -29,6 +29,8 @@ class Tolerance(NamedTuple):
 
 
 F32 = Tolerance(first_iteration=5e-5, later=5e-4, floor=0.1, drift=1e-4, routing=1e-4, update=5e-3)
+# Qwen4 gates its n-grams by the root of a score. Its derivative is unbounded near 0, where it magnifies the score's rounding.
+ROOT_GATE_GRAD_NORM = 1e-2
 ADAM_8BIT = Tolerance(first_iteration=2e-3, later=2e-2, floor=0.1, drift=1e-3, routing=0.1, update=0.25)
 BF16 = Tolerance(first_iteration=0.15, later=0.15, floor=1, drift=0.1, routing=0.3, update=0.5)
 
@@ -81,7 +83,7 @@ def assert_close(features: Features, folder: Path, name: str) -> list[str]:
         a, b = expected.get(key, ABSENT), actual.get(key, ABSENT)
         if features.get("exhaustive_reference") and key[2].endswith(OF_COMPUTED):
             continue
-        if not is_close(key, a, b, tolerance):
+        if not is_close(key, a, b, tolerance_of(key[2], features["family"], tolerance)):
             raise Failure(Property.SAME_NUMBERS, f"{describe(key)} is {b} in the {name} run, {a} in the reference")
 
     # Rounding can flip a token, and then all later numbers differ. In f32 that is so rare that it is accepted in one
@@ -104,6 +106,12 @@ def first_divergence(reference: Path, run: Path) -> tuple[int, int]:
         if a != b:
             return iteration, len({sample.row for sample in set(a) ^ set(b)})
     return ITERATIONS + 1, 0
+
+
+def tolerance_of(metric: str, family: str, usual: Tolerance) -> Tolerance:
+    if usual is F32 and "qwen4" in family and metric.endswith(".grad_norm"):
+        return usual._replace(first_iteration=ROOT_GATE_GRAD_NORM, later=ROOT_GATE_GRAD_NORM)
+    return usual
 
 
 def is_close(key: tuple[int, str, str], a: Any, b: Any, tolerance: Tolerance) -> bool:
