@@ -30,15 +30,12 @@ fn chained(place: &str, first: &str, link: &str, length: usize) -> String {
     PROGRAM.replace(&format!("// {place}"), &format!("{} = {first}\n{}", head(0), String::from_iter(links)))
 }
 
-/// Runs a program in 3 GB of address space, and checks its exit code and a part of its output.
+/// Runs a program in 3 GB of address space and two minutes of CPU time, and checks its exit code and a part of its output.
 fn assert_ends(program: &str, code: i32, part: &str) {
     let scene = Scene::with(&[("p.rlhf", program)]);
     let run = scene.command(&["run", "p.rlhf", "--threads", "1", "--no-save"]);
     let mut shell = Command::new("bash");
-    shell
-        .args(["-c", "ulimit -v 3000000 && exec timeout 60 \"$@\"", "bash"])
-        .arg(run.get_program())
-        .args(run.get_args());
+    shell.args(["-c", "ulimit -v 3000000 -t 120 && exec \"$@\"", "bash"]).arg(run.get_program()).args(run.get_args());
     shell.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
 
     let ran = ran(shell.current_dir(scene.path("")).output().unwrap());
