@@ -1,20 +1,5 @@
 # shellcheck shell=bash disable=SC2034,SC2154  # `./test` sets and reads the variables
-# The stages of `./test --long`: a function `long_NAME` each, and a place in `shares`.
-
-# CI runs one share for each commit, so they should take about equally long.
-shares=(
-    "slow-1 combinations"
-    "slow-2 adapters"
-    "slow-3 granite agent-soak"
-    "vllm sglang gguf"
-    "served budgets soak launchers"
-    "agents trl site journeys"
-    "dry"
-    "fresh-seeds pythons"
-    "templates bench one-rank audit targets workflows"
-    "wheel"
-    "dry-large"
-)
+# The stages of `./test --long`: a function `long_NAME` each, and a place in tests/shares.sh.
 
 # nextest's filter for the tests that only `--long` runs.
 slow='test(/(^|::)slow_/)'
@@ -29,7 +14,7 @@ seed() {
     echo $((16#${commit:0:5}))
 }
 
-slow_tests() { # part, as in 1/3
+slow_tests() { # part, as in 1/5
     ensure_long
     nextest --workspace --filterset "$slow and not $templates" --partition "count:$1"
 }
@@ -40,9 +25,11 @@ combinations() { # seeds…
 }
 
 long_combinations() { combinations --fixed; }
-long_slow_1() { slow_tests 1/3; }
-long_slow_2() { slow_tests 2/3; }
-long_slow_3() { slow_tests 3/3; }
+long_slow_1() { slow_tests 1/5; }
+long_slow_2() { slow_tests 2/5; }
+long_slow_3() { slow_tests 3/5; }
+long_slow_4() { slow_tests 4/5; }
+long_slow_5() { slow_tests 5/5; }
 long_vllm() { tests/engines/run "$rlhf" vllm; }
 long_sglang() { tests/engines/run "$rlhf" sglang; }
 long_served() { tests/engines/run "$rlhf" families; }
