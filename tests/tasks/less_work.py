@@ -72,9 +72,9 @@ class Compared(Scene):
         Path("reward.py").write_text(REWARDS)
         write_rows("rows.jsonl", [{"prompt": f"{row}{text(row, 30)}", "tied": row > 0} for row in range(4)])
 
-    def compare(self, name, *words, layout="d1"):
+    def compare(self, name, *words, layout="d1", trained="policy"):
         """Trains as `name`, and checks its numbers against those of `name-all`, which saves no work."""
-        words = overridden([*words, "policy.optim.eps=1e-3"])
+        words = overridden([*words, f"{trained}.optim.eps=1e-3"])
         self.train(*words, f"--layout={layout}", out=name)
         with mock.patch.dict(os.environ, RLHF_TEST_SIZES="exhaustive"):
             self.train(*words, out=f"{name}-all")
@@ -118,6 +118,13 @@ class Prefixes(Compared):
         for call in ["roll", "ref", "train policy"]:
             self.assertAlmostEqual(computed("run", call), 4110, delta=20, msg=call)
         self.assertLess(self.share("run"), 0.4)
+
+    def test_loss_over_the_vocabulary_takes_one_pass_where_memory_allows(self):
+        write_rows("rows.jsonl", [{"prompt": f"{row}{text(row, 1100)}"} for row in range(4)])
+        write_checkpoint(FIXTURES / "qwen3", Path("teacher"), {})
+        self.compare("run", "distill", *SMALL, "prompts=rows.jsonl", "teacher_at=./teacher", trained="student")
+        self.assertAlmostEqual(computed("run", "train student"), computed("run", "q"), delta=10)
+        self.assertAlmostEqual(self.share("run", "train student"), 0.5, delta=0.01)
 
     def test_two_grown_passes_are_not_held_together(self):
         write_rows("rows.jsonl", [{"prompt": text(0, 4080), "tied": False}])

@@ -8,6 +8,7 @@
 //!
 //! A pass is measured in *distinct* tokens: a prompt counts once, and so does a prefix of several prompts. A cut between two
 //! passes *repeats* what they have in common. Where that is much, a pass *grows* beyond its budget instead, up to a *ceiling*.
+//! It also grows to a whole share if the loss needs all outputs before any gradient.
 
 use std::collections::HashMap;
 
@@ -115,6 +116,8 @@ pub struct Budget {
     /// The tokens to which a pass can grow at no cost per token, and at all.
     pub free_ceiling: usize,
     pub ceiling: usize,
+    /// The tokens up to which a share is not cut at all, since its loss would then need every forward pass twice.
+    pub uncut_share: usize,
     /// The call's `micro`: this many prompts with the replica's responses to them, whatever their tokens.
     pub prompts: Option<usize>,
     /// Whether groups stay whole. The MoE balance loss counts each prompt once, so it needs that.
@@ -126,7 +129,15 @@ pub struct Budget {
 impl Budget {
     /// A limit of tokens alone.
     pub fn tokens(tokens: usize) -> Budget {
-        Budget { tokens, free_ceiling: 0, ceiling: 0, prompts: None, whole_groups: false, assigned: Unit::Response }
+        Budget {
+            tokens,
+            free_ceiling: 0,
+            ceiling: 0,
+            uncut_share: 0,
+            prompts: None,
+            whole_groups: false,
+            assigned: Unit::Response,
+        }
     }
 
     /// The limit of a call with this layout, each of whose context-parallel ranks computes `tokens` at most.
@@ -136,8 +147,10 @@ impl Budget {
 
     /// The limit of an update. A loss that couples the responses of a row needs a second pass if they are on several replicas.
     pub fn of_training(layout: &Layout, tokens: usize, ceilings: Ceilings, coupling: Coupling) -> Budget {
+        let free_ceiling = ceilings.kept.saturating_mul(layout.cp);
         Budget {
-            free_ceiling: ceilings.kept.saturating_mul(layout.cp),
+            free_ceiling,
+            uncut_share: if coupling == Coupling::All && layout.pp == 1 { free_ceiling } else { 0 },
             ceiling: ceilings.recomputed.saturating_mul(layout.cp),
             assigned: if coupling == Coupling::Row { Unit::Group } else { Unit::Response },
             ..Budget::of(layout, tokens)
@@ -292,6 +305,9 @@ pub fn split(lengths: &impl Lengths, responses: &[usize], budget: Budget, stages
 
     let branches = branches(lengths, responses);
     let total: usize = branches.iter().map(|branch| branch.tokens).sum();
+    if total <= budget.uncut_share && !responses.is_empty() {
+        return vec![responses.to_vec()];
+    }
     let limit = if stages == 1 { budget.tokens } else { budget.tokens.min(total.div_ceil(PER_STAGE * stages)) };
 
     let mut passes = vec![];

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
+use crate::coupling::Coupling;
 use crate::estimate::adapters::{RankAdapters, token_selectors};
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::work::{Batch, Head, Work, Workload};
@@ -251,7 +252,7 @@ pub(crate) fn activation_bytes(workload: &Workload, model: ModelId, work: Work, 
     let layout = &workload.layout(model, layout);
     let budget = match kind {
         PassKind::Scoring => limits.of_scoring(batch.prompt.ceil() as usize, layout),
-        PassKind::Training => limits.of_training(shape, layout, limits.training as usize),
+        PassKind::Training => limits.of_training(shape, layout, limits.training as usize, Coupling::Response),
     };
     let tokens = largest_pass(&batch, layout, budget).div_ceil(layout.cp as u64);
     pass_bytes(shape, tokens, head, kind, layout, width)

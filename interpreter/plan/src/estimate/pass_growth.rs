@@ -63,6 +63,23 @@ impl Calls<'_> {
 
     /// The tokens per rank to which a pass of the step's call `index` would grow without a ceiling; `None` if none grows.
     pub(super) fn grown_tokens(&self, index: usize, layout: &Layout, pass_tokens: usize) -> Option<usize> {
+        self.grown_for_prompts(index, layout, pass_tokens).max(self.uncut_share_tokens(index, layout, pass_tokens))
+    }
+
+    /// [`Self::grown_tokens`] of a usual share that a loss needs in one pass.
+    fn uncut_share_tokens(&self, index: usize, layout: &Layout, pass_tokens: usize) -> Option<usize> {
+        let call = self.all().get(index).filter(|_| layout.micro.is_none())?;
+        let Work::Train(batch, ..) = call.work else { return None };
+        let rows = self.rows(index);
+        let budget = rows.budget(&self.costs.workload, (call.work, call.model?), layout, pass_tokens);
+
+        let share = batch.largest_share(layout.batch_shards());
+        let tokens = (share.tokens() - (share.prompts - 1.0) * rows.prefix as f64) as usize;
+        (budget.tokens < tokens && tokens <= budget.uncut_share).then(|| tokens.div_ceil(layout.cp))
+    }
+
+    /// [`Self::grown_tokens`] of a pass that would otherwise repeat a prompt or a prefix.
+    fn grown_for_prompts(&self, index: usize, layout: &Layout, pass_tokens: usize) -> Option<usize> {
         let call = self.all().get(index).filter(|_| layout.micro.is_none())?;
         let (Work::Train(batch, ..) | Work::Score(batch, _)) = call.longest else { return None };
         let rows = self.rows(index);
@@ -84,9 +101,18 @@ impl Calls<'_> {
 
     /// Bytes of the activations in the largest grown pass of the step's call `index`; 0 if none grows.
     pub(super) fn grown_pass_bytes(&self, index: usize, layout: &Layout, headroom: impl FnOnce() -> u64) -> u64 {
-        let limits = &self.costs.workload.limits;
-        let Some(tokens) = self.grown_tokens(index, layout, limits.training as usize) else { return 0 };
-        self.pass_bytes(&self.all()[index], layout, tokens).min((FILLED * headroom() as f64) as u64)
+        let pass_tokens = self.costs.workload.limits.training as usize;
+        let bytes =
+            |tokens: Option<usize>| tokens.map_or(0, |tokens| self.pass_bytes(&self.all()[index], layout, tokens));
+        let for_prompts = bytes(self.grown_for_prompts(index, layout, pass_tokens));
+        let uncut = bytes(self.uncut_share_tokens(index, layout, pass_tokens));
+        if for_prompts == 0 && uncut == 0 {
+            return 0;
+        }
+
+        // A pass grows for its prompts as far as it can, but to a whole share only if that fits.
+        let room = (FILLED * headroom() as f64) as u64;
+        for_prompts.min(room).max(if uncut <= room { uncut } else { 0 })
     }
 
     /// Bytes of a call's activations in a pass with these tokens per rank.

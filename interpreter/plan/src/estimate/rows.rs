@@ -18,7 +18,7 @@ use crate::estimate::lengths::RolloutLengths;
 use crate::estimate::work::{Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::{self, Budget, Lengths, Schedule};
-use crate::partition::{self, SamplingShares, Unit};
+use crate::partition::{self, SamplingShares};
 
 /// Number of minibatches that are priced; the others are assumed to be alike.
 const PRICED_BATCHES: usize = 2;
@@ -104,6 +104,8 @@ pub(crate) struct Rows {
     staleness: Staleness,
     /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
     pub has_whole_groups: bool,
+    /// The coupling of a `train` call's loss.
+    coupling: Option<Coupling>,
     /// The share of each response of each priced batch, keyed by the number of shares.
     assigned: Memo<usize, Vec<Vec<usize>>>,
     /// The responses of the replicas that may sample longest, keyed by the number of replicas.
@@ -143,15 +145,19 @@ impl Rows {
             _ => 0,
         };
 
+        let kind = &workload.graph.dag.node(node).kind;
+        let coupling = match kind {
+            NodeKind::Train(train) => Some(Coupling::of(workload.graph, train)),
+            _ => None,
+        };
+
         Rows {
             limit,
             staleness: workload.graph.staleness(workload.graph.dag.node(node)),
             trains: matches!(work, Work::Train(..)),
-            has_whole_groups: match &workload.graph.dag.node(node).kind {
-                NodeKind::Train(train) => Coupling::of(workload.graph, train) == Coupling::Row,
-                NodeKind::Generate { with, .. } => with.is_some(),
-                _ => false,
-            },
+            has_whole_groups: coupling == Some(Coupling::Row)
+                || matches!(kind, NodeKind::Generate { with: Some(_), .. }),
+            coupling,
             scale: mean(&batches) / priced * beyond_table,
             longest_prompt: lengths.prompts.iter().max().map_or(0, |n| *n as usize),
             prefix: lengths.shared_by_all(),
@@ -177,15 +183,12 @@ impl Rows {
             return workload.limits.of_scoring(self.longest_prompt, layout);
         };
         let shape = &workload.shapes[model.0 as usize];
-        Budget {
-            assigned: if self.has_whole_groups { Unit::Group } else { Unit::Response },
-            ..workload.limits.of_training(shape, layout, pass_tokens)
-        }
+        workload.limits.of_training(shape, layout, pass_tokens, self.coupling.unwrap_or(Coupling::Response))
     }
 
     /// The micro-batches of a mean batch.
     pub fn passes(&self, layout: &Layout, budget: Budget, pace: Pace) -> Passes {
-        let without_tokens = Budget { tokens: 0, free_ceiling: 0, ceiling: 0, ..budget };
+        let without_tokens = Budget { tokens: 0, free_ceiling: 0, ceiling: 0, uncut_share: 0, ..budget };
         let key = (layout.batch_shards(), layout.pp, if budget.prompts.is_some() { without_tokens } else { budget });
         let mut cache = self.passes.borrow_mut();
         let by_pace = cache.entry(key).or_insert_with(|| {

@@ -73,8 +73,8 @@ pub struct PassLimits {
 
 impl PassLimits {
     /// The budget of a training micro-batch, where memory allows `tokens` on a rank.
-    pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout, tokens: usize) -> Budget {
-        let budget = Budget::of_training(layout, tokens.min(self.most_training), self.ceilings, Coupling::Response);
+    pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout, tokens: usize, coupling: Coupling) -> Budget {
+        let budget = Budget::of_training(layout, tokens.min(self.most_training), self.ceilings, coupling);
         Budget { whole_groups: shape.passes.has_balance_loss, ..budget }
     }
 

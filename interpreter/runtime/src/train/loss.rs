@@ -119,10 +119,7 @@ impl Loss<'_> {
                 && self.needed[pass].prompts == self.needed[0].prompts
         };
 
-        // All ranks must evaluate these two kinds of loss together.
-        if self.reads_vocabulary() {
-            return false;
-        }
+        // All ranks must evaluate such a loss together.
         let is_sharded = self.env.shapes.ranks().is_some();
         if is_sharded && Terms::of(self.graph, self.train).reads_other_tokens(self.graph, self.train) {
             return false;
