@@ -101,8 +101,8 @@ impl Decoding {
         // Shards arrive in one buffer, and are joined in another.
         let exchanged = product(&[whole_rows, shape.vocab, 2, F32]);
 
-        // A snapshot is taken where two prompts part.
         let state = product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]);
+        // A snapshot of that state is taken where two prompts part.
         let snapshots = (replica_batch.prompts as usize).saturating_sub(1).min(kv_cache::PREFIX_SNAPSHOTS);
 
         let buffers = memory::prefill(shape, prefill as u64, layout, width)

@@ -290,10 +290,11 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
         NodeKind::Train(train) if train.forwards.iter().any(reads_distribution) => {
             let [states, logits] = sizes(call);
             let width = element_size(workload.dtype(train.model));
-            // An adapted head is merged for these reductions, and gets a dense gradient.
+            // A sharded head is gathered for these reductions, and an adapted one merged. Both get a dense gradient.
             let shape = &workload.shapes[train.model.0 as usize];
             let is_merged = graph.lora(train.model).is_some_and(changes_tables);
-            let head = if is_merged { product(&[shape.vocab, shape.hidden, F32 + width]) } else { 0 };
+            let is_sharded = layout.tp > 1 || layout.pp > 1;
+            let head = if is_merged || is_sharded { product(&[shape.vocab, shape.hidden, F32 + width]) } else { 0 };
             let of_training = [states, states, logits * (F32 + width), head];
             let scored = graph.dag.order().filter(is_scored).map(sizes);
             let scored = scored.flat_map(|[states, logits]| [states, logits * F32]);

@@ -491,6 +491,24 @@ fn ceilings_leave_room_for_the_padding_of_delta_chunks() {
 }
 
 #[test]
+fn vocabulary_loss_counts_the_gathered_head_under_tensor_parallelism() {
+    let graph = graph(
+        r#"data d = jsonl("d.jsonl") { question: text }
+        model policy = causal("m", optim: adamw(1e-6))
+        step over d[B: 1], iterations: 1 {
+          roll = generate(policy, question)[G: 2, T: ..8]
+          train policy { minimize mean(sum(logp(policy, roll)[V] ^ 2, V)) }
+        }"#,
+    );
+    let placement = Placement::symmetric(&graph, Layout::of(1, 2, 1));
+    let shape = ModelShape { vocab: 250_000, ..shape(2, 2048) };
+    let forecast = with_calls(&graph, shape, &cluster("2:h100-80g"), |calls| Forecast::new(calls, &placement));
+
+    // The head in bf16, and its gradient in f32.
+    assert!(forecast.peak().expect("a device").activations > 250_000 * 2048 * 6);
+}
+
+#[test]
 fn moe_groups_stay_whole_only_with_a_balance_loss() {
     let activations = |balance: bool| {
         let config = serde_json::json!({
