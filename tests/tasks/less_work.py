@@ -221,7 +221,6 @@ class Demand(Compared):
         program = PROGRAM.replace("ref = logp(anchor, roll)", "ref = logp(anchor, roll)[V]")
         program = program.replace("minimize", "p = logp(policy, roll)[V]\n cross = sum(exp(ref) * p, V)\n minimize")
         for run, loss in [
-            # This loss couples a group, so training computes its unread responses too.
             ("coupled", "mean(mean(if index(G) == 0 then 0 else cross + lp, [G, T]) ^ 2)"),
             ("tied", "mean(if tied then 0 else cross + lp)"),
         ]:

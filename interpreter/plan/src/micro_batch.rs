@@ -491,6 +491,17 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn split_keeps_a_coupled_share_whole_if_its_activations_fit() {
+        let rows = Table(vec![(100, vec![400]); 4]);
+        assert_eq!(sizes(&rows, growing(1000, 2000, 9000, Coupling::All), 1), [4]);
+        assert_eq!(sizes(&rows, growing(1000, 1999, 9000, Coupling::All), 1), [2, 2]);
+        assert_eq!(sizes(&rows, growing(1000, 2000, 9000, Coupling::Response), 1), [2, 2]);
+
+        let pipeline = Budget::of_training(&Layout::of(1, 1, 2), 1000, Ceilings::UNLIMITED, Coupling::All);
+        assert_eq!(sizes(&rows, pipeline, 2), [1; 4]);
+    }
+
+    #[test]
     fn split_recomputes_activations_only_if_that_saves_work() {
         let budget = growing(4000, 4000, 9000, Coupling::Response);
         assert_eq!(sizes(&Table(vec![(1100, vec![700; 8])]), budget, 1), [4, 4]);

@@ -207,7 +207,7 @@ fn check_size(micro_batch: &MicroBatch, Batching { budget, sharing, .. }: Batchi
     let responses: usize = micro_batch.slices.iter().map(|slice| slice.responses.len()).sum();
     let tokens = rows.total() - if sharing.spans_prompts() { repeated_prefix_tokens(rows) } else { 0 };
 
-    let limit = budget.tokens.max(budget.ceiling);
+    let limit = budget.tokens.max(budget.ceiling).max(budget.uncut_share);
     let fits = match budget.prompts {
         Some(max_prompts) => prompts <= max_prompts,
         None => tokens <= limit || responses <= 1 || (budget.whole_groups && prompts == 1),
