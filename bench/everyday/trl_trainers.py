@@ -227,6 +227,8 @@ def main(settings: Json, folder: Path) -> None:
         expect("TRL's autocast", trainer.accelerator.native_amp, False)
     else:
         verify(trainer, "f32")
+        # transformers drops the gradient of the padding token's embedding, and SmolLM2 ends every turn with that token.
+        trainer.model.get_input_embeddings().padding_idx = None
 
     trainer.add_callback(report)
     trainer.train()
