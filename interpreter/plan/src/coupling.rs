@@ -8,9 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_graph::{
-    AxisId, AxisSize, Binary, Expr, ExprRef, Forward, ForwardOutput, Graph, Op, Reduce, RolloutId, Train, Unary,
-};
+use rlhf_graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary};
 
 /// The extent of a coupling, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,8 +46,7 @@ pub struct Terms {
 impl Coupling {
     /// The widest dependence of any operation in the loss that is not affine in live values.
     pub fn of(graph: &Graph, train: &Train) -> Coupling {
-        let mut outputs = train.forwards.iter().flat_map(|forward| &forward.outputs);
-        if outputs.any(|(output, _)| *output == ForwardOutput::Distribution) {
+        if train.reads_vocabulary() {
             return Coupling::All;
         }
         Analysis::of_loss(graph, train).widest

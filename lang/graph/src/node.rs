@@ -348,6 +348,13 @@ pub struct Forward {
     pub span: Span,
 }
 
+impl Forward {
+    /// The value that stands for the distributions over the vocabulary, if the call requests them.
+    pub fn distribution(&self) -> Option<ValueId> {
+        self.outputs.iter().find(|(output, _)| *output == ForwardOutput::Distribution).map(|(_, value)| *value)
+    }
+}
+
 /// One result of a forward pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ForwardOutput {
@@ -517,5 +524,10 @@ impl Train {
         let metrics = self.metrics.iter().map(|metric| metric.expr);
         let conditions = self.assertions.iter().map(|assertion| assertion.condition);
         std::iter::once(self.loss).chain(metrics).chain(conditions)
+    }
+
+    /// Whether any of its forward passes outputs distributions over the vocabulary.
+    pub fn reads_vocabulary(&self) -> bool {
+        self.forwards.iter().any(|forward| forward.distribution().is_some())
     }
 }

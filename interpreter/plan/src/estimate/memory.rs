@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, ModelId, ModelKind, Moments, NodeId, NodeKind};
+use rlhf_graph::{Base, Dtype, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
 use crate::coupling::Coupling;
 use crate::estimate::adapters::{RankAdapters, token_selectors};
@@ -267,8 +267,6 @@ pub(crate) fn activation_bytes(workload: &Workload, model: ModelId, work: Work, 
 /// the states and a chunk of every forward call that outputs a distribution.
 pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Layout) -> u64 {
     let graph = workload.graph;
-    let reads_distribution =
-        |forward: &Forward| forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Distribution);
 
     // Bytes of a call's states, and the logits of its chunk.
     let sizes = |id: NodeId| {
@@ -284,10 +282,10 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
         [states, product(&[tokens, shape.vocab]).min(LOSS_LOGITS)]
     };
     let is_scored =
-        |id: &NodeId| matches!(&graph.dag.node(*id).kind, NodeKind::Forward(forward) if reads_distribution(forward));
+        |id: &NodeId| matches!(&graph.dag.node(*id).kind, NodeKind::Forward(forward) if forward.distribution().is_some());
 
     match &graph.dag.node(call).kind {
-        NodeKind::Train(train) if train.forwards.iter().any(reads_distribution) => {
+        NodeKind::Train(train) if train.reads_vocabulary() => {
             let [states, logits] = sizes(call);
             let width = element_size(workload.dtype(train.model));
             // A sharded head is gathered for these reductions, and an adapted one merged. Both get a dense gradient.

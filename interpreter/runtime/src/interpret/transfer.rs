@@ -19,7 +19,7 @@ use crate::frame::{Frame, RewardInfo, per_token};
 use crate::ranks::{Parcel, Topic, WeightCopies, pack_json, unpack_json};
 use crate::rollout;
 use crate::setup::Setup;
-use crate::train::{distribution, metrics};
+use crate::train::metrics;
 use crate::value::{Data, Ragged, Value, numel, row_index, storage};
 
 impl Rank<'_> {
@@ -64,7 +64,7 @@ impl Rank<'_> {
                         }
                         parcel.push(values.f_view(-1)?);
                     }
-                    let distributions = distribution(forward).and_then(|id| frame.env.distributions.get(&id));
+                    let distributions = forward.distribution().and_then(|id| frame.env.distributions.get(&id));
                     if is_first_sender && let Some(distributions) = distributions {
                         parcel.push(distributions.head.reshape(-1));
                     }
@@ -227,7 +227,7 @@ fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Fram
                 })
             };
             let outputs = forward.outputs.iter().map(zeros).collect::<Result<_>>()?;
-            let head = distribution(forward).map(|_| matrix(config.vocab as i64));
+            let head = forward.distribution().map(|_| matrix(config.vocab as i64));
             bind_outputs(setup, forward, outputs, head.as_ref(), frame)
         }
         NodeKind::Reward { value, .. } => {
@@ -254,7 +254,7 @@ pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Fra
     match &node.kind {
         NodeKind::Generate { .. } => rollout::join_rounds(setup, node, rounds, frame),
         NodeKind::Forward(forward) => {
-            let distributions = distribution(forward).and_then(|id| rounds[0].env.distributions.get(&id));
+            let distributions = forward.distribution().and_then(|id| rounds[0].env.distributions.get(&id));
             let head = distributions.map(|distributions| &distributions.head);
             let outputs = forward.outputs.iter().map(|(_, id)| joined(*id));
             bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, head, frame)

@@ -133,11 +133,6 @@ impl Loss<'_> {
         }
     }
 
-    fn reads_vocabulary(&self) -> bool {
-        let mut forwards = self.train.forwards.iter();
-        forwards.any(|f| outputs::distribution(f).is_some())
-    }
-
     /// Runs every micro-batch forward and backward once, and evaluates the loss itself when all are done.
     fn by_micro_batch(&mut self, passes: &mut [MergedForward], model: &mut Model) -> Result<Update> {
         let Loss { graph, train, .. } = *self;
@@ -163,11 +158,11 @@ impl Loss<'_> {
         let leaves = self.bind(&outputs)?;
 
         // A loss over the vocabulary is differentiated with respect to the hidden states and the LM head.
-        let head = self.reads_vocabulary().then(|| model.whole_head());
+        let head = self.train.reads_vocabulary().then(|| model.whole_head());
         let mut d_states = vec![];
         for (index, computed) in &outputs {
             let forward = &self.train.forwards[*index];
-            if let (Some(value), Some(states), Some(head)) = (outputs::distribution(forward), &computed.states, &head) {
+            if let (Some(value), Some(states), Some(head)) = (forward.distribution(), &computed.states, &head) {
                 let grad = states.f_zeros_like()?;
                 let distributions = Distributions {
                     grad: Some(grad.shallow_clone()),

@@ -120,7 +120,7 @@ impl<'a> MergedForward<'a> {
     pub fn forward_single(&mut self, model: &Model) -> Result<ForwardOutputs> {
         if let Some(batch) = self.split.micro_batches.first() {
             let saved = self.saved.insert(SavedPass::forward(model, batch, self.forward));
-            let states = outputs::distribution(self.forward).and_then(|_| saved.states(model));
+            let states = self.forward.distribution().and_then(|_| saved.states(model));
             store_outputs(&mut self.outputs, batch, &saved.outputs(), states)?;
         }
         Ok(self.take_outputs(model))

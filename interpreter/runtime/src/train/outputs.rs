@@ -46,7 +46,7 @@ impl CallOutputs {
         let options = (model.dtype().kind(), model.device());
         CallOutputs {
             outputs: Outputs(outputs.into_iter().map(with_placeholder).collect()),
-            states: distribution(forward).map(|_| Tensor::zeros([tokens, model.config.hidden as i64], options)),
+            states: forward.distribution().map(|_| Tensor::zeros([tokens, model.config.hidden as i64], options)),
             is_computed: Tensor::zeros([tokens], (Kind::Bool, Device::Cpu)),
         }
     }
@@ -129,12 +129,6 @@ pub fn placeholder(output: ForwardOutput, rollout: &Rollout, kind: Kind) -> Tens
     Tensor::zeros([if per_token(output) { tokens } else { rollout.infos.len() } as i64], (kind, Device::Cpu))
 }
 
-/// The value that stands for a call's distributions, if it requests them.
-pub fn distribution(forward: &Forward) -> Option<ValueId> {
-    let mut outputs = forward.outputs.iter();
-    Some(outputs.find(|(o, _)| *o == ForwardOutput::Distribution)?.1)
-}
-
 /// Whether a call has an output for every response, also for one without tokens.
 pub fn has_output_per_response(forward: &Forward) -> bool {
     forward.outputs.iter().any(|(output, _)| !per_token(*output))
@@ -145,7 +139,7 @@ pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, O
     let _payload = count_pass(rows);
     match RequestedHead::of(forward) {
         RequestedHead::Language { entropy } => {
-            let (scores, states) = match distribution(forward) {
+            let (scores, states) = match forward.distribution() {
                 Some(_) => model.score_with_states(rows, forward, entropy),
                 None => (model.score(rows, forward, entropy), None),
             };
