@@ -220,11 +220,15 @@ class Demand(Compared):
     def test_record_has_the_distributions_of_skipped_responses(self):
         program = PROGRAM.replace("ref = logp(anchor, roll)", "ref = logp(anchor, roll)[V]")
         program = program.replace("minimize", "p = logp(policy, roll)[V]\n cross = sum(exp(ref) * p, V)\n minimize")
-        for run, loss in [
-            ("coupled", "mean(mean(if index(G) == 0 then 0 else cross + lp, [G, T]) ^ 2)"),
-            ("tied", "mean(if tied then 0 else cross + lp)"),
+        # With a balance loss, training computes the responses that scoring skips.
+        write_checkpoint(FIXTURES / "qwen3-moe", Path("moe"), {})
+        balanced = program.replace('"./model"', '"./moe", balance: 0.01')
+        for run, source, loss in [
+            ("coupled", program, "mean(mean(if index(G) == 0 then 0 else cross + lp, [G, T]) ^ 2)"),
+            ("balanced", balanced, "mean(if tied then 0 else cross + lp)"),
+            ("tied", program, "mean(if tied then 0 else cross + lp)"),
         ]:
-            Path("main.rlhf").write_text(program.replace("LOSS", loss))
+            Path("main.rlhf").write_text(source.replace("LOSS", loss))
             self.compare(run, "main.rlhf", "--inspect=1", layout="d2")
             assert_same_records(Path(f"{run}-all"), Path(run))
             self.assertIn(
