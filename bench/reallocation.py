@@ -38,7 +38,7 @@ PROGRAMS = ROOT / "bench" / "dry_card" / "programs"
 TIMED_PARTS = ("measured", "overlap")
 OTHER_PARTS = ("ppo", "grpo", "bytes")
 # Gb/s per machine.
-NETWORKS = {"one adapter per GPU": 1600, "one 200 Gb/s adapter per machine": 200}
+NETWORKS = {"one network card per GPU": 1600, "one 200 Gb/s card per machine": 200}
 MACHINE_GPUS = 8
 PROMPT_TOKENS = 128
 BATCH_TOKENS = 2**17

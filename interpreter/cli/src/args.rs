@@ -566,7 +566,7 @@ pub struct Run {
     /// Skip up to N updates per model whose loss or gradient is NaN or infinite, instead of stopping the run
     #[arg(long, value_name = "N")]
     pub skip_non_finite: Option<usize>,
-    /// Record iteration N, and show one group: every binding, the tokens, and how the loss pushes each. Takes a list, as in `1,50`
+    /// Record iteration N, and show one group: every binding, the tokens, and the loss's gradient at each. Takes a list, as in `1,50`
     #[arg(long, value_name = "N", value_delimiter = ',')]
     pub inspect: Vec<usize>,
     /// Resume even if the weights of a base, reference or reward model have changed

@@ -234,7 +234,7 @@ impl Cluster {
         let mut cluster = Cluster::read_devices(devices)?;
         let gbps = network.to_lowercase().strip_suffix("gbps").and_then(|number| number.parse::<f64>().ok());
         let gbps = gbps.filter(|gbps| gbps.is_normal() && *gbps > 0.0).ok_or_else(|| {
-            format!("`@{network}` is not the bandwidth of all network adapters of a machine, such as `@200gbps`")
+            format!("`@{network}` is not the bandwidth of all network cards of a machine, such as `@200gbps`")
         })?;
         cluster.device.between.bandwidth = gbps * GIGABIT / cluster.devices as f64;
         Ok(cluster)
