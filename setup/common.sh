@@ -1,12 +1,12 @@
 # shellcheck shell=bash disable=SC2154  # whoever reads this file has set `root`
 # What `./rlhf` and `./test` share: find what is missing on this machine, say so, set it up.
 # Everything lives inside the checkout: .venv (Python packages), target (build), .cache (logs). Models are in the cache
-# of Hugging Face.
+# of Hugging Face. With a Python for which torch has no wheel, libtorch is in rlhf's cache.
 #
 # LIBTORCH set by the user wins: the build links that libtorch. `./rlhf` then makes no .venv, nor does `./test`
 # if RLHF_PYTHON is set as well.
 #
-# Written for bash 3.2. A call that finds everything in place forks one process, `find`.
+# Written for bash 3.2. A call that needs no libtorch and finds everything in place forks one process, `find`.
 
 venv="$root/.venv"
 logs="$root/.cache/setup"
@@ -35,15 +35,32 @@ step() { # label, log name, command…
     fi
 }
 
-# On a terminal the latest line of the output is shown in place.
+# A step's status is the latest line of its output, or the count of cargo's progress bar. A terminal shows it in place.
+# Elsewhere, the count is printed once a minute.
 progress() { # log
-    local line show=false
-    [ -t 2 ] && show=true
+    local line count='' started=$SECONDS printed=$SECONDS bar='Building \[.*\] ([0-9]+)/([0-9]+)(: [^ ,]+)?'
     while IFS= read -r line || [ -n "$line" ]; do
-        printf '%s\n' "$line" >&3
-        if $show; then printf '\r\033[K  %.76s' "$line" >&2; fi
+        if [[ $line =~ $bar ]]; then
+            count="${BASH_REMATCH[1]} of ${BASH_REMATCH[2]} steps after $((SECONDS - started)) s${BASH_REMATCH[3]}"
+        else
+            printf '%s\n' "$line" >&3
+        fi
+
+        if [ -t 2 ]; then
+            printf '\r\033[K  %.76s' "${count:-$line}" >&2
+        elif [ -n "$count" ] && [ $((SECONDS - printed)) -ge 60 ]; then
+            say "  $count"
+            printed=$SECONDS
+        fi
     done 3>"$1"
-    if $show; then printf '\r\033[K' >&2; fi
+    if [ -t 2 ]; then printf '\r\033[K' >&2; fi
+}
+
+# Runs cargo with its progress bar, each state of which becomes a line.
+cargo_with_progress() { # arguments…
+    CARGO_TERM_COLOR=never CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=120 cargo "$@" 2>&1 | {
+        while IFS= read -r -d $'\r' text || [ -n "$text" ]; do printf '%s\n' "${text%$'\n'}"; done
+    }
 }
 
 # Names every missing prerequisite with the command that installs it, then stops.
@@ -64,8 +81,8 @@ require() { # cargo | cxx | python …
                 say "  $(installs g++ gcc-c++ 'xcode-select --install')" ;;
             python)
                 find_python && continue
-                say "missing: Python 3.11 or newer with venv"
-                say "  $(installs 'python3 python3-venv' 'python3 python3-pip' 'brew install python')" ;;
+                say "missing: Python 3.11 to 3.14 with venv; the pinned packages have no wheels for others"
+                say "  $(installs_python)" ;;
         esac
         missing=1
     done
@@ -80,13 +97,23 @@ installs() { # apt packages, dnf packages, command on macOS
     fi
 }
 
+is_supported_python='(3, 11) <= sys.version_info < (3, 15)'
+
+installs_python() {
+    # Debian's `python3` is the only version that many of its releases have.
+    if command -v apt-get >/dev/null && python3 -c "import sys; sys.exit($is_supported_python)" 2>/dev/null; then
+        echo "curl -LsSf https://astral.sh/uv/install.sh | sh && ~/.local/bin/uv python install 3.13"
+    else
+        installs 'python3 python3-venv' python3.12 'brew install python@3.13'
+    fi
+}
+
 # Sets $base_python to an interpreter that can make the venv.
 find_python() {
     local candidate
     for candidate in python3 python3.13 python3.12 python3.11 python3.14; do
         command -v "$candidate" >/dev/null || continue
-        if "$candidate" -c 'import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
-            2>/dev/null; then
+        if "$candidate" -c "import sys, venv, ensurepip; sys.exit(not $is_supported_python)" 2>/dev/null; then
             base_python="$candidate"
             return 0
         fi
@@ -113,13 +140,21 @@ has_packages() { # small | whole
 ensure_libtorch() {
     export LIBTORCH="$user_libtorch"
     if [ -n "$LIBTORCH" ]; then return; fi
-    if ! has_packages small; then
-        require python
+
+    # `./test` needs torch in .venv, and a libtorch in another folder would have the C++ compiled again.
+    local python="$venv/bin/python"
+    if has_packages small; then
+        :
+    elif find_python; then
         # The whole set has the build for CUDA 13. A job that needs another gets it in rlhf's cache.
         if [ "$(libtorch_build)" = cu130 ]; then ensure_packages whole; else ensure_packages small; fi
+    elif python3 -c "import sys; sys.exit(sys.version_info < (3, 10) or $is_supported_python)" 2>/dev/null; then
+        # This version has no wheels for .venv, but can download libtorch and run rewards.
+        python=python3
+    else
+        require python
     fi
-    local found=("$venv"/lib/python3.*/site-packages/torch)
-    LIBTORCH="${found[0]}"
+    LIBTORCH="$("$python" -I "$root/setup/find_libtorch.py")" || exit 1
 }
 
 # Sets LIBTORCH, and RLHF_PYTHON to a Python that imports torch and transformers.
@@ -169,7 +204,8 @@ install() { # what, environment, requirements, options of pip…
     for package in "$environment"/lib/python3.*/site-packages/*.dist-info; do
         if [ ! -f "$package/INSTALLER" ]; then rm -rf "$package"; fi
     done
-    step "installing $what into ${environment##*/}" packages \
+    # Constraints, such as those of NGC's images, are meant for the user's own environment.
+    PIP_CONSTRAINT=/dev/null PIP_USER=0 step "installing $what into ${environment##*/}" packages \
         "$environment/bin/python" -m pip install --disable-pip-version-check --no-input "$@" -r "$list" || exit 1
     printf '%s' "$(<"$list")" >"$environment/.installed"
 }
@@ -295,6 +331,7 @@ build() { # stamp
     local stamp="$1" plain="$target/.quick-rlhf" what=rlhf
     local flags=(--workspace)
     if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else flags+=(--bins) what="rlhf and rlhf-rank"; fi
+    if [ ! -x "$target/quick/rlhf" ]; then what="$what (up to 15 minutes on two cores, once; the last steps are the longest)"; fi
 
     # An earlier version of this script built into target/release. Nothing would update those executables.
     if [ -f "$target/.built-rlhf" ]; then rm -f "$target"/{.built-,release/}rlhf{,-rank}; fi
@@ -302,8 +339,8 @@ build() { # stamp
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"
-    if ! step "building $what (some minutes the first time)" build cargo build --profile quick --manifest-path "$root/Cargo.toml" \
-        --target-dir "$target" "${flags[@]}"; then
+    if ! step "building $what" build \
+        cargo_with_progress build --profile quick --manifest-path "$root/Cargo.toml" --target-dir "$target" "${flags[@]}"; then
         rm -f "$stamp.$$" "$plain.$$"
         exit 1
     fi

@@ -5,6 +5,7 @@ mod bad_input;
 mod batches;
 mod carried;
 mod chat;
+mod clone_setup;
 mod cluster;
 mod collective_trial;
 mod conversations;

@@ -2,7 +2,7 @@
 
     install_libtorch.py small|cu126|cu128|cu130
 
-The driver and the wheel's build hooks run this file. pip downloads the wheel, so the user's index and proxy apply.
+The driver and `setup/find_libtorch.py` run this file. pip downloads the wheel, so the user's index and proxy apply.
 """
 
 import fcntl

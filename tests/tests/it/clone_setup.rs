@@ -1,0 +1,12 @@
+//! The set-up of `./rlhf` and `./test`.
+
+use std::process::Command;
+
+use rlhf_test_support::variable;
+
+use crate::references::assert_succeeds;
+
+#[test]
+fn clone_setup_finds_libtorch_with_any_recent_python_and_under_constraints() {
+    assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("tests/tasks/clone_setup.py"));
+}
