@@ -18,6 +18,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/set-up
       - run: ./test
+      - run: ./test --rest
       - run: tests/audit
       - run: setup/release
       - run: tests/wheel dist/*.whl
