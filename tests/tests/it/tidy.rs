@@ -292,7 +292,7 @@ const RUNTIME: &str = "interpreter/runtime/src/";
 
 /// The runtime's folders and top-level files, from the bottom up. Each imports only from lines above its own.
 /// The first line is re-exported from `rlhf-model`.
-const RUNTIME_LAYERS: [&[&str]; 12] = [
+const RUNTIME_LAYERS: [&[&str]; 13] = [
     &["batch", "counts", "fault", "generate", "model", "sizes"],
     &["device", "events", "stop", "value"],
     &["data", "watchdog"],
@@ -301,7 +301,8 @@ const RUNTIME_LAYERS: [&[&str]; 12] = [
     &["inspect", "ranks"],
     &["timeline"],
     &["doctor", "profile", "save", "train"],
-    &["guards", "rollout"],
+    &["rollout"],
+    &["guards"],
     &["interpret"],
     &["executable"],
     &["bin", "lib"],

@@ -1,24 +1,35 @@
-//! Warnings about a loss that need its batch: R422, R423 and R424.
+//! Warnings that need a run's batches, but no model.
 //!
-//! The graph decides which guards exist, and most programs have none. A guard evaluates expressions on the whole batch before its
-//! node runs. It reads no model, so its verdict does not depend on minibatches or layouts.
+//! Those about a loss (R422 to R424) evaluate expressions on the whole batch before their node runs, so their verdict does not
+//! depend on minibatches or layouts. The graph decides which of them exist, and most programs have none.
+//! Those about responses and rewards (R414 to R416, R418) read each finished iteration.
 
+mod constant_rewards;
 mod dependence;
 mod foreign_tokens;
 mod reach;
+mod scored_thoughts;
 mod skipped_responses;
+mod stripped_tokens;
+mod truncation;
 
 use rlhf_graph::NodeId;
 use rlhf_graph::diag::Code;
 
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
+use crate::rollout::Rewards;
 use crate::setup::Setup;
+use constant_rewards::ConstantRewards;
+use truncation::TruncationCounts;
 
-/// The guards of this rank's section that have not warned yet, each with its node.
+/// The state of the warnings of this rank's section.
 pub struct Guards<'a> {
     setup: &'a Setup<'a>,
+    /// The guards of nodes that have not warned yet.
     pending: Vec<NodeGuard>,
+    truncation: TruncationCounts,
+    constant_rewards: ConstantRewards,
 }
 
 type NodeGuard = (NodeId, Box<dyn Guard>);
@@ -42,7 +53,19 @@ impl<'a> Guards<'a> {
         let section = setup.program.section(setup.rank);
         let first_rank = |node: NodeId| setup.job.placement.mesh(node).map_or(0, |mesh| mesh.first);
         pending.retain(|(node, _)| section.contains(&first_rank(*node)) && setup.job.only_rank.is_none());
-        Guards { setup, pending }
+        Guards { setup, pending, truncation: TruncationCounts::default(), constant_rewards: ConstantRewards::default() }
+    }
+
+    /// Checks the responses and rewards of a finished iteration. Called on the ranks that compute the metrics.
+    pub fn check_iteration(&mut self, rewards: &Rewards, frame: &Frame) -> Result<()> {
+        let setup = self.setup;
+        self.truncation.record(setup, frame);
+        if setup.job.only_rank.is_none() {
+            self.constant_rewards.record(setup, frame)?;
+            scored_thoughts::check(setup, rewards, frame)?;
+            stripped_tokens::check(setup, rewards, frame);
+        }
+        Ok(())
     }
 
     /// Runs the guards of a node, and removes those that warn, so that each warns only once. Collective over the

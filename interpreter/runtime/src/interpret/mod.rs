@@ -5,7 +5,6 @@
 
 mod call_tokens;
 mod calls;
-mod constant_rewards;
 mod drawn_rows;
 mod gpu_usage;
 mod inspection;
@@ -20,13 +19,10 @@ mod row_preparation;
 mod row_usage;
 mod sampling_health;
 mod schedule;
-mod scored_thoughts;
 mod shutdown;
 mod start;
-mod stripped_tokens;
 mod summary;
 mod transfer;
-mod truncation;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -53,12 +49,10 @@ use crate::train::Trainer;
 use crate::watchdog::{WatchLimits, Watchdog};
 use crate::{device, events};
 use call_tokens::TokenTally;
-use constant_rewards::ConstantRewards;
 use gpu_usage::GpuUsage;
 use iteration_end::{OpenIteration, Totals, newest};
 use ledger::Ledger;
 use schedule::Schedule;
-use truncation::TruncationCounts;
 
 /// One rank of a run. Each component owns its state; the loop passes it references to the others.
 struct Rank<'a> {
@@ -76,8 +70,6 @@ struct Rank<'a> {
     ledger: Ledger,
     tokens: TokenTally,
     timeline: Timeline<'a>,
-    truncation: TruncationCounts,
-    constant_rewards: ConstantRewards,
     guards: Guards<'a>,
 }
 

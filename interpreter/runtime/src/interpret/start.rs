@@ -13,12 +13,10 @@ use tch::Device;
 
 use super::Rank;
 use super::call_tokens::TokenTally;
-use super::constant_rewards::ConstantRewards;
 use super::gpu_usage::GpuUsage;
 use super::ledger::Ledger;
 use super::row_preparation::read_tables;
 use super::schedule::Schedule;
-use super::truncation::TruncationCounts;
 use crate::expr::values_read;
 use crate::fault::{Fault, Result};
 use crate::guards::Guards;
@@ -157,8 +155,6 @@ impl<'a> Rank<'a> {
             gpu_usage,
             ledger: Ledger::after_loading(setup.rank),
             timeline,
-            truncation: TruncationCounts::default(),
-            constant_rewards: ConstantRewards::default(),
             guards: Guards::new(setup),
         })
     }

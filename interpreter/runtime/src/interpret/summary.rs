@@ -6,7 +6,7 @@ use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use serde::{Deserialize, Serialize};
 
-use super::{Rank, sampling_health, scored_thoughts, stripped_tokens};
+use super::{Rank, sampling_health};
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::{Topic, pack_json, unpack_json};
@@ -34,12 +34,7 @@ impl Rank<'_> {
             frame.report_metric(setup.graph, metric)?;
         }
         sampling_health::log(setup.graph, frame)?;
-        self.truncation.record(setup, frame);
-        if setup.job.only_rank.is_none() {
-            self.constant_rewards.record(setup, frame)?;
-            scored_thoughts::check(setup, &self.rewards, frame)?;
-            stripped_tokens::check(setup, &self.rewards, frame);
-        }
+        self.guards.check_iteration(&self.rewards, frame)?;
 
         let summary = Summary {
             samples: sample_lines(setup, frame)?,
