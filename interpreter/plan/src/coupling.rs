@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary};
+use rlhf_graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, RolloutId, Train, Unary};
 
 /// The extent of a coupling, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -213,9 +213,8 @@ impl<'g> Analysis<'g> {
 /// Whether an operation's derivatives are independent of its live operands.
 fn is_affine(op: &Op, args: &[Option<Dependence>]) -> bool {
     match op {
-        Op::Unary(Unary::Neg)
-        | Op::Binary(Binary::Add | Binary::Sub)
-        | Op::Reduce { op: Reduce::Sum | Reduce::Mean, .. } => true,
+        Op::Unary(Unary::Neg) | Op::Binary(Binary::Add | Binary::Sub) => true,
+        Op::Reduce { op, .. } => op.properties().is_linear,
         Op::Binary(Binary::Mul) => args.iter().any(Option::is_none),
         Op::Select => args[0].is_none(),
         Op::Binary(Binary::Div) | Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {

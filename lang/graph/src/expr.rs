@@ -99,23 +99,6 @@ pub struct Expr {
     pub span: Span,
 }
 
-impl Expr {
-    /// The operands that an operation has a derivative with respect to.
-    pub fn differentiable_args(&self) -> &[ExprRef] {
-        use {Binary as B, Unary as U};
-        match &self.op {
-            Op::Stop | Op::Keyed { .. } | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],
-            Op::Unary(U::Not | U::IsScored | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
-            Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
-            Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => &[],
-            // No gradient flows through the condition.
-            Op::Select => &self.args[1..],
-            Op::Pick(_) => &self.args[..1],
-            _ => &self.args,
-        }
-    }
-}
-
 /// Operations. `x` is the first operand. Unless said otherwise the result has the union of the
 /// operands' axes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

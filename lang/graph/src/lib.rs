@@ -20,6 +20,7 @@ mod inspection;
 mod model;
 mod node;
 pub mod numbers;
+mod op_properties;
 mod place;
 mod pool;
 mod rollout;
@@ -47,6 +48,7 @@ pub use model::{
     RewardSource, Rounding, Thoughts, header_variables,
 };
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
+pub use op_properties::ReduceProperties;
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
 pub use pool::{Append, Pool, PoolColumn, Priority};
 pub use rollout::Rollout;

@@ -51,23 +51,17 @@ impl Graph {
     /// Whether a per-row expression directly depends on other rows of the refilled batch.
     fn reads_other_rows(&self, id: ExprRef) -> bool {
         let expr = self.expr(id);
-        // The axes along which an element of the result depends on other elements, or on its own position.
-        let operated_axes = match &expr.op {
+        let mixed_axes = match &expr.op {
             // Operands with a vocabulary axis are never materialised, so their reduction is kept instead.
             Op::OverVocabulary(..) if self.unfolded(id).iter().any(|part| self.is_round_statistic(*part)) => {
-                expr.ty.axes.clone()
+                &expr.ty.axes[..]
             }
             _ if self.has_vocabulary_axis(id) => return false,
-            Op::Keyed { axes, .. } => axes.clone(),
-            Op::Uniform(_) => expr.ty.axes.clone(),
-            Op::Index(axis) | Op::Pick(axis) | Op::PrefixSum(axis) | Op::SuffixSum(axis) | Op::Shift { axis, .. } => {
-                vec![*axis]
-            }
-            _ => vec![],
+            _ => expr.mixed_axes(),
         };
 
         let is_per_row = self.refilled_axis(&expr.ty.axes).is_some();
-        let operates_along_rows = self.refilled_axis(&operated_axes).is_some();
+        let operates_along_rows = self.refilled_axis(mixed_axes).is_some();
         is_per_row && (operates_along_rows || expr.args.iter().any(|arg| self.is_round_statistic(*arg)))
     }
 

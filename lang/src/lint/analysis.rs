@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ranges::Ranges;
 use crate::graph::{
-    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind, Op, Reduce,
-    RolloutId, Selection, Train, Unary, ValueId,
+    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind, Op, RolloutId,
+    Selection, Train, Unary, ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 
@@ -561,7 +561,7 @@ impl<'g> Analysis<'g> {
 fn preserves_logp(op: &Op) -> bool {
     match op {
         Op::Stop | Op::Clamp | Op::Restrict(_) | Op::Regroup(_) => true,
-        Op::Reduce { op, .. } => matches!(op, Reduce::Mean | Reduce::Sum),
+        Op::Reduce { op, .. } => op.properties().is_linear,
         _ => false,
     }
 }

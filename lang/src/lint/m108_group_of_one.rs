@@ -13,7 +13,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let has_one_entry = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
-        if !matches!(op, Reduce::Std | Reduce::Var) || *biased || !axes.iter().all(has_one_entry) {
+        if !op.properties().is_spread || *biased || !axes.iter().all(has_one_entry) {
             continue;
         }
 

@@ -138,8 +138,13 @@ impl Ranges {
                     Reduce::Std => Interval(0.0, (x.1 - x.0) * 0.71),
                     Reduce::Var => Interval(0.0, (x.1 - x.0).powi(2) / 2.0),
                     Reduce::Any | Reduce::All => UNIT,
-                    _ if is_never_empty => x,
-                    _ => x.with(0.0),
+                    Reduce::Mean | Reduce::Min | Reduce::Max | Reduce::Quantile => {
+                        if is_never_empty {
+                            x
+                        } else {
+                            x.with(0.0)
+                        }
+                    }
                 }
             }
             _ => ANY,

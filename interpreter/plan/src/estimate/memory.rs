@@ -281,8 +281,7 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
         let states = product(&[tokens, shape.hidden, element_size(workload.dtype(model))]);
         [states, product(&[tokens, shape.vocab]).min(LOSS_LOGITS)]
     };
-    let is_scored =
-        |id: &NodeId| matches!(&graph.dag.node(*id).kind, NodeKind::Forward(forward) if forward.distribution().is_some());
+    let is_scored = |id: &NodeId| matches!(&graph.dag.node(*id).kind, NodeKind::Forward(forward) if forward.distribution().is_some());
 
     match &graph.dag.node(call).kind {
         NodeKind::Train(train) if train.reads_vocabulary() => {

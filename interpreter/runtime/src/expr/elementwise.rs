@@ -7,12 +7,6 @@ use tch::Tensor;
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Shapes, Value, align, align_tensor, storage, to_bools};
 
-/// True for comparisons, `and` and `or`.
-pub(super) fn gives_bool(op: Binary) -> bool {
-    use Binary::*;
-    matches!(op, Eq | Ne | Lt | Le | Gt | Ge | And | Or)
-}
-
 /// A unary or binary operation, a clamp or an `if`, over `axes`.
 pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let operand = |i: usize| -> Result<&Value> { args.get(i).copied().ok_or_else(|| super::missing_operand(i)) };
@@ -31,7 +25,7 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
         Op::Unary(op) => Data::Num(unary(*op, &tensor(0)?)?),
         Op::Binary(Binary::And) => Data::Bool(flags(0)?.f_logical_and(&flags(1)?)?),
         Op::Binary(Binary::Or) => Data::Bool(flags(0)?.f_logical_or(&flags(1)?)?),
-        Op::Binary(op) if gives_bool(*op) => match (&operand(0)?.data, &operand(1)?.data) {
+        Op::Binary(op) if op.gives_bool() => match (&operand(0)?.data, &operand(1)?.data) {
             (Data::Text(_), _) | (_, Data::Text(_)) => {
                 return compare_texts(*op, operand(0)?, operand(1)?, axes, shapes);
             }

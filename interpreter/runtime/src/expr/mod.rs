@@ -333,8 +333,8 @@ impl<'a> Evaluation<'a> {
             Op::Vocabulary(_) => self.distributions(id).is_some_and(|distributions| distributions.grad.is_some()),
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) | Op::Keyed { .. } => false,
             Op::Unary(Unary::Not | Unary::IsScored) => false,
-            Op::Binary(op) if elementwise::gives_bool(*op) => false,
-            Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => false,
+            Op::Binary(op) if op.gives_bool() => false,
+            Op::Reduce { op, .. } if !op.properties().has_gradient => false,
             _ => expr.args.iter().any(|arg| self.live[arg.0 as usize]),
         }
     }

@@ -1,0 +1,101 @@
+//! What analyses may assume about each operation. No `match` here has a wildcard, so a new operation must be given its properties.
+
+use super::{AxisId, Binary, Expr, ExprRef, Op, Reduce, Unary};
+
+/// The properties of a reduction.
+#[derive(Clone, Copy, Debug)]
+pub struct ReduceProperties {
+    pub has_gradient: bool,
+    /// Whether it is a weighted sum of its elements.
+    pub is_linear: bool,
+    /// Whether it measures the spread of its elements, and so takes `biased:`.
+    pub is_spread: bool,
+    /// Whether it takes `by:` and `upto:`.
+    pub takes_key: bool,
+    /// Whether it can be evaluated along the vocabulary.
+    pub takes_vocabulary: bool,
+}
+
+impl Reduce {
+    pub fn properties(self) -> ReduceProperties {
+        let plain = ReduceProperties {
+            has_gradient: true,
+            is_linear: false,
+            is_spread: false,
+            takes_key: true,
+            takes_vocabulary: false,
+        };
+        match self {
+            Reduce::Mean | Reduce::Sum => ReduceProperties { is_linear: true, takes_vocabulary: true, ..plain },
+            Reduce::Std | Reduce::Var => ReduceProperties { is_spread: true, ..plain },
+            Reduce::Min | Reduce::Max => ReduceProperties { takes_vocabulary: true, ..plain },
+            Reduce::Any | Reduce::All | Reduce::Count => ReduceProperties { has_gradient: false, ..plain },
+            Reduce::Argmax => ReduceProperties { has_gradient: false, takes_key: false, ..plain },
+            Reduce::Quantile => ReduceProperties { takes_key: false, ..plain },
+        }
+    }
+}
+
+impl Unary {
+    pub fn has_gradient(self) -> bool {
+        use Unary::*;
+        match self {
+            Neg | Exp | Log | Log1p | Expm1 | Abs | Sqrt | Sigmoid | LogSigmoid | Softplus | Relu | Tanh => true,
+            Not | IsScored | Sign | Floor | Ceil | Round => false,
+        }
+    }
+}
+
+impl Binary {
+    pub fn gives_bool(self) -> bool {
+        use Binary::*;
+        match self {
+            Add | Sub | Mul | Div | Rem | Pow | Min | Max => false,
+            Eq | Ne | Lt | Le | Gt | Ge | And | Or => true,
+        }
+    }
+}
+
+impl Expr {
+    /// The operands that an operation has a derivative with respect to.
+    pub fn differentiable_args(&self) -> &[ExprRef] {
+        use Op::*;
+        match &self.op {
+            Number(_) | Bool(_) | Text(_) | Value(_) | State(_) | Iteration | Iterations | Index(_) => &[],
+            Stop | Keyed { .. } | Len(_) | OnText(_) => &[],
+            Unary(op) if !op.has_gradient() => &[],
+            Binary(op) if op.gives_bool() => &[],
+            Reduce { op, .. } if !op.properties().has_gradient => &[],
+
+            // No gradient flows through a condition or a position.
+            Select => &self.args[1..],
+            Pick(_) => &self.args[..1],
+
+            Unary(_) | Binary(_) | Clamp | Reduce { .. } | JoinAlong(_) | Uniform(_) => &self.args,
+            Shift { .. } | First(_) | Last(_) | AtLast(_) | SuffixSum(_) | PrefixSum(_) => &self.args,
+            Top { .. } | Restrict(_) | Regroup(_) | AtSteps => &self.args,
+            Vocabulary(_) | Likeliest(_) | OverVocabulary(..) => &self.args,
+        }
+    }
+
+    /// The axes of the result along which an element depends on other elements, or on its own position.
+    pub fn mixed_axes(&self) -> &[AxisId] {
+        use Op::*;
+        match &self.op {
+            Keyed { axes, .. } => axes,
+            Uniform(_) => &self.ty.axes,
+            // `pick` has its axis again if the positions lie along it.
+            Index(axis) | Pick(axis) | PrefixSum(axis) | SuffixSum(axis) | Shift { axis, .. } => {
+                std::slice::from_ref(axis)
+            }
+
+            Number(_) | Bool(_) | Text(_) | Value(_) | State(_) | Iteration | Iterations | Vocabulary(_) => &[],
+            Unary(_) | Binary(_) | Select | Clamp | Stop | OnText(_) => &[],
+            // These remove or replace the axis that they act on.
+            Reduce { .. } | OverVocabulary(..) | JoinAlong(_) | First(_) | Last(_) | Len(_) => &[],
+            Top { .. } | Likeliest(_) => &[],
+            // These only move elements.
+            AtLast(_) | Restrict(_) | Regroup(_) | AtSteps => &[],
+        }
+    }
+}
