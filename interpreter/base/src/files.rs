@@ -19,18 +19,21 @@ pub fn within(folder: &Path, path: &str) -> PathBuf {
 pub fn nearest(path: &Path) -> Option<PathBuf> {
     let wanted = path.file_name()?.to_string_lossy().into_owned();
     let entries = std::fs::read_dir(crate::disk::parent(path)).ok()?;
-    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let names = Vec::from_iter(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()));
 
-    let (score, name) =
-        names.map(|name| (strsim::jaro_winkler(&wanted, &name), name)).max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (score > 0.8).then(|| path.with_file_name(name))
+    // A common extension makes all names more alike, so the bound is higher.
+    most_similar(&wanted, names.iter().map(String::as_str), 0.8).map(|name| path.with_file_name(name))
 }
 
-/// The candidate most similar to `wanted`, if any is close enough.
+/// The candidate most similar to `wanted`, if any is close enough. A common beginning counts most, as in `answer` and `answers_list`.
 pub fn alike<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    most_similar(wanted, candidates, 0.75)
+}
+
+fn most_similar<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>, min_score: f64) -> Option<&'a str> {
     candidates
         .map(|candidate| (strsim::jaro_winkler(wanted, candidate), candidate))
-        .filter(|(score, _)| *score > 0.75)
+        .filter(|(score, _)| *score > min_score)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, candidate)| candidate)
 }

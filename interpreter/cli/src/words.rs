@@ -113,13 +113,6 @@ fn tip(unknown: &str, words: &[String]) -> Option<String> {
     Some(format!("`{name}` belongs to the program: write `{name}={}`", quoted(&secrets::mask(value))))
 }
 
-/// Returns the name most similar to `wanted`, if any is close.
-pub fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let scored = names.map(|name| (strsim::jaro_winkler(wanted, name), name));
-    let (score, name) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (score > 0.8).then_some(name)
-}
-
 /// Whether a word can name a param, or an option such as `policy.optim.eps`.
 pub fn is_param_name(word: &str) -> bool {
     word.split('.').all(is_name)

@@ -1,5 +1,6 @@
 //! `rlhf doc`
 
+use rlhf_base::files::alike;
 use rlhf_driver::program;
 use rlhf_driver::{Error, Result};
 use rlhf_lang::ide::one_line;
@@ -52,7 +53,7 @@ pub fn doc(args: &Doc) -> Result<u8> {
         .chain(entries)
         .chain(Setting::all().iter().map(|setting| setting.name.clone()))
         .collect();
-    let suggestion = crate::words::similar(name, names.iter().map(String::as_str));
+    let suggestion = alike(name, names.iter().map(String::as_str));
     Err(Error::usage(
         format!("nothing is called `{name}`"),
         match suggestion {

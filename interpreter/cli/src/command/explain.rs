@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use rlhf_base::files::alike;
 use rlhf_driver::{Error, Result};
 use rlhf_lang::lint::{RULES, Rule};
 
@@ -32,7 +33,7 @@ pub fn explain(args: &Explain) -> Result<u8> {
     }
 
     let wanted = code.to_uppercase();
-    let suggestion = crate::words::similar(&wanted, RULES.iter().map(|rule| rule.code));
+    let suggestion = alike(&wanted, RULES.iter().map(|rule| rule.code));
     let suggestion = suggestion.map_or(String::new(), |suggestion| format!("a similar code is `{suggestion}`; "));
     Err(Error::usage(
         format!("no diagnostic has the code `{code}`"),

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
 
 use rlhf_base::disk;
+use rlhf_base::files::alike;
 use rlhf_driver::program::{self, Program};
 use rlhf_driver::{Error, Result};
 use rlhf_lang::compile::Compiled;
@@ -59,7 +60,7 @@ fn check_shipped(name: &str) -> Result<()> {
         return Ok(());
     }
     let algorithms = rlhf_shipped::algorithms().iter().map(|(n, _)| *n);
-    let suggestion = crate::words::similar(name, algorithms);
+    let suggestion = alike(name, algorithms);
     let suggestion = suggestion.map_or(String::new(), |suggestion| format!("a similar name: `{suggestion}`; "));
     Err(Error::usage(
         format!("no shipped algorithm is called `{name}`"),
