@@ -3,67 +3,18 @@
 //! Functions are inlined with the axes of their arguments, so an expression has exactly one type and nothing is ever
 //! inferred backwards. `None` from a method means that the error is already reported: one cause, one message. Checks
 //! that need the whole graph (linearity, provenance) are rules in [`crate::lint`].
+//!
+//! The walk begins in `items`, which lowers the `statements` of the step and the evaluations, and those their `exprs` and
+//! `rollouts`. `names`, `params` and `task` say what a name means, and `draft` collects the result.
 
-mod args;
-mod assertion;
-mod axes;
-mod batches;
-mod body;
-mod broadcast;
-mod builtin;
-mod call;
-mod case;
-mod chat;
-mod editor_facts;
-mod emit;
-mod eval_interval;
-mod expr;
-pub(crate) mod finish;
-mod fold;
-mod held_rows;
-mod held_share;
-mod inspection;
-mod item;
-mod keyed;
-mod latest;
-pub(crate) mod loss_terms;
-mod member;
-mod metric_calls;
-mod model;
-mod module;
+mod draft;
+mod exprs;
+mod items;
 mod names;
-mod operator;
-mod optim;
-mod options;
-mod outside_run;
-mod param;
-mod place;
-mod pool;
-mod prompt;
-pub(crate) mod replacement;
-mod reward;
-mod roles;
-mod rollout;
-mod rows;
-mod scope;
-mod select;
-mod services;
-mod setting_options;
-mod settings;
-mod size;
-mod source;
-mod start;
-mod state;
-mod steps;
+mod params;
+mod rollouts;
+mod statements;
 pub(crate) mod task;
-mod text;
-mod train;
-mod tree;
-mod unknown_param;
-pub(crate) mod unscored;
-mod unused;
-mod verb;
-mod vocabulary;
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -77,9 +28,11 @@ use crate::graph::{
 use crate::overrides::Override;
 use crate::source::{FileId, Sources, Span};
 
-pub(crate) use module::{Def, Module};
-pub(crate) use prompt::{Prompt, PromptOrigin};
-pub(crate) use scope::{Env, LocalKind};
+pub(crate) use draft::{finish, loss_terms, unscored};
+pub(crate) use names::module::{Def, Module};
+pub(crate) use names::scope::{Env, LocalKind};
+pub(crate) use params::replacement;
+pub(crate) use rollouts::prompt::{Prompt, PromptOrigin};
 
 /// Maximum number of tree nodes that one compilation may visit, inlined functions included. Ordinary programs are
 /// thousands of times smaller; the limit stops exponential inlining.
@@ -202,7 +155,7 @@ pub(crate) struct Sema<'a> {
     /// The axes that selections have created, by the source axis and a key that identifies the selection.
     pub derived: HashMap<(AxisId, String), AxisId>,
     /// Expressions that have a vocabulary axis.
-    pub vocabulary: vocabulary::Table,
+    pub vocabulary: exprs::vocabulary::Table,
     /// The provenance of each rollout.
     pub origins: Vec<Origin>,
     /// The expression of each column that was read, by the index of its `Load` node and the index of the column.
@@ -220,7 +173,7 @@ pub(crate) struct Sema<'a> {
     /// Tree nodes visited.
     pub visits: usize,
     /// Counters for the limits on chains of operations and on constant texts.
-    pub size: size::Size,
+    pub size: draft::size::Size,
     /// Current nesting.
     pub depth: usize,
     /// Params, models, states and rewards in use, for the warnings about unused ones.
@@ -242,7 +195,7 @@ pub(crate) struct Sema<'a> {
     /// `name=value` as given for this run.
     pub overrides: Vec<Override>,
     /// Params that several texts share.
-    pub settings: settings::Settings,
+    pub settings: params::settings::Settings,
     /// The program's task, if it imports one.
     pub task: Option<task::Task>,
     /// Whether the task could not be loaded, so that an unknown override may be one of its params.
@@ -266,7 +219,7 @@ impl<'a> Sema<'a> {
             nexts: vec![],
             conditions: HashMap::new(),
             derived: HashMap::new(),
-            vocabulary: vocabulary::Table::default(),
+            vocabulary: exprs::vocabulary::Table::default(),
             origins: vec![],
             columns: HashMap::new(),
             inline_stack: vec![],
@@ -275,7 +228,7 @@ impl<'a> Sema<'a> {
             inlined: BTreeSet::new(),
             open_interval_reads: 0,
             visits: 0,
-            size: size::Size::default(),
+            size: draft::size::Size::default(),
             depth: 0,
             used: BTreeSet::new(),
             unset_params: BTreeSet::new(),
@@ -286,7 +239,7 @@ impl<'a> Sema<'a> {
             reported_names: BTreeSet::new(),
             imported: vec![],
             overrides: vec![],
-            settings: settings::Settings::default(),
+            settings: params::settings::Settings::default(),
             task: None,
             task_failed_to_load: false,
         }

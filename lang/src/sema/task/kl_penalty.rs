@@ -5,7 +5,7 @@
 use crate::ast::{Arg, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{ForwardOutput, ModelId, ModelKind};
-use crate::sema::args::required;
+use crate::sema::exprs::args::required;
 use crate::sema::{Env, Sema, Val};
 use crate::source::Span;
 

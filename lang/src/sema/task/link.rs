@@ -9,8 +9,8 @@ use crate::ast::{self, ExprKind, Item, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic, Label, Level};
 use crate::graph::Builtin;
 use crate::ide::Names;
-use crate::sema::options::labelled;
-use crate::sema::replacement::replaceable;
+use crate::sema::params::options::labelled;
+use crate::sema::params::replacement::replaceable;
 use crate::sema::{Def, PROGRAM, Sema, nearest};
 use crate::source::Span;
 

@@ -3,7 +3,7 @@
 use crate::ast::{Arg, BinaryOp, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Elem, ExprRef, Op, TextOp, TextPrompts};
-use crate::sema::options::add_missing;
+use crate::sema::params::options::add_missing;
 use crate::sema::{Batch, Def, Env, Prompt, PromptOrigin, Sema, Val};
 use crate::source::Span;
 

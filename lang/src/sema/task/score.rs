@@ -11,7 +11,7 @@ use crate::graph::{
     AxisId, Builtin, Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId,
     RolloutId, Scope, Type,
 };
-use crate::sema::args::{label, required};
+use crate::sema::exprs::args::{label, required};
 use crate::sema::{Def, Env, PROGRAM, Sema, Val};
 use crate::source::Span;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use crate::ast::{Arg, AxisBinder, BinaryOp, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, ExprRef, Member, NodeKind, Op, RolloutId, Unary};
-use crate::sema::args::required;
-use crate::sema::tree::poison_axes;
+use crate::sema::exprs::args::required;
+use crate::sema::names::tree::poison_axes;
 use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::Span;
 

@@ -1,0 +1,160 @@
+//! `logp(m, roll)[V]`: the vocabulary as an axis.
+//!
+//! A tensor with this axis is never materialised, so it is not part of any type. A side table tracks it from a forward
+//! pass, through element-wise operations, to the reduction that removes it.
+
+use std::collections::HashMap;
+
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Name};
+use crate::diag::{Code, Diagnostic};
+use crate::graph::{AxisId, AxisSize, Builtin, Elem, ExprRef, ForwardOutput, Op, Reduce, Type};
+use crate::sema::{Env, LocalKind, Sema, Val};
+use crate::source::Span;
+
+use super::args::MAX_GROUP;
+
+/// The side table of vocabulary axes.
+#[derive(Default)]
+pub(crate) struct Table {
+    /// The vocabulary axis of each expression that has one.
+    axes: HashMap<ExprRef, AxisId>,
+    /// The distribution that selects the tokens of each top-k axis.
+    top_k_sources: HashMap<AxisId, ExprRef>,
+    /// Expressions already narrowed, by original expression and row subset.
+    narrowed: HashMap<(ExprRef, AxisId), ExprRef>,
+}
+
+impl Table {
+    pub fn axis(&self, x: ExprRef) -> Option<AxisId> {
+        self.axes.get(&x).copied()
+    }
+}
+
+impl Sema<'_> {
+    /// Lowers `logp(m, roll)[V]`, `logp(m, roll)[V: 64]`.
+    pub(crate) fn distribution(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        axes: &[AxisBinder],
+        env: &mut Env,
+        name: Option<&Name>,
+    ) -> Option<Val> {
+        let Val::Expr(hidden_states) = self.forward_call(ForwardOutput::Distribution, span, callee, args, env, name)?
+        else {
+            return None;
+        };
+        let axis = self.vocabulary_axis(axes, env)?;
+        let full_distribution =
+            self.emit(Op::Vocabulary(axis), vec![hidden_states], self.ty(hidden_states).clone(), span);
+        let is_top_k = self.graph.most(axis).is_some();
+        if !is_top_k {
+            return Some(Val::Expr(full_distribution));
+        }
+
+        // The first call with this axis chooses the top-k tokens for all later ones.
+        let top_k_source = *self.vocabulary.top_k_sources.entry(axis).or_insert(full_distribution);
+        let axes =
+            self.join_axes(&mut [(full_distribution, span), (top_k_source, self.graph.expr(top_k_source).span)], span)?;
+        Some(Val::Expr(self.emit(
+            Op::Likeliest(axis),
+            vec![full_distribution, top_k_source],
+            Type { elem: Elem::Float, axes },
+            span,
+        )))
+    }
+
+    pub(crate) fn over_vocabulary(&mut self, op: Reduce, x: ExprRef, elem: Elem, span: Span) -> Option<ExprRef> {
+        if !matches!(op, Reduce::Sum | Reduce::Mean | Reduce::Min | Reduce::Max) {
+            let error = Diagnostic::error(
+                Code::WrongKindOfAxis,
+                span,
+                format!("`{}` cannot reduce over the vocabulary", Builtin::Reduce(op).name()),
+            );
+            return self.fail(error.help("use `sum`, `mean`, `min` or `max`"));
+        }
+        Some(self.emit(
+            Op::OverVocabulary(op, self.vocabulary.axis(x)?),
+            vec![x],
+            Type { elem, ..self.ty(x).clone() },
+            span,
+        ))
+    }
+
+    /// Records whether a new expression has a vocabulary axis, and reports one that would materialise it.
+    pub(crate) fn follow_vocabulary(&mut self, id: ExprRef) {
+        let expr = self.graph.expr(id);
+        let mut operand_axes = expr.args.iter().filter_map(|arg| self.vocabulary.axis(*arg));
+        let axis = match (&expr.op, operand_axes.next()) {
+            (Op::Vocabulary(axis), _) => *axis,
+            (Op::OverVocabulary(..), _) | (_, None) => return,
+            (_, Some(axis)) => axis,
+        };
+
+        let name = self.axis_name(axis);
+        let is_elementwise = matches!(
+            expr.op,
+            Op::Vocabulary(_) | Op::Likeliest(_) | Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop
+        );
+        if let Some(other) = operand_axes.find(|other| *other != axis) {
+            let error = Diagnostic::error(
+                Code::RaggedMismatch,
+                expr.span,
+                format!("`{name}` and `{}` are different vocabulary axes", self.axis_name(other)),
+            );
+            self.report(error.help(format!("write `[{name}]` after both calls so that they cover the same tokens")));
+        } else if !is_elementwise || !matches!(expr.ty.elem, Elem::Float | Elem::Int | Elem::Bool) {
+            let error = Diagnostic::error(
+                Code::WrongKindOfAxis,
+                expr.span,
+                format!("the vocabulary axis `{name}` must be reduced: it is never stored in full"),
+            );
+            return self.report(error.help(format!("reduce over it first, as in `sum(exp(p) * (p - q), {name})`")));
+        }
+        self.vocabulary.axes.insert(id, axis);
+    }
+
+    /// Narrows an expression with a vocabulary axis to a row subset, by narrowing its operands.
+    pub(crate) fn narrow_operands(&mut self, x: ExprRef, subset: AxisId, ty: Type) -> ExprRef {
+        if let Some(known) = self.vocabulary.narrowed.get(&(x, subset)) {
+            return *known;
+        }
+        let expr = self.graph.expr(x).clone();
+        let args = expr.args.iter().map(|arg| self.narrow_to(*arg, subset)).collect();
+        let narrowed = self.emit(expr.op, args, ty, expr.span);
+        self.vocabulary.narrowed.insert((x, subset), narrowed);
+        narrowed
+    }
+
+    /// Resolves the bracket of `logp`. A new name introduces an axis: `[V]` over all tokens, `[V: 64]` over the 64
+    /// likeliest. A name that is a vocabulary axis already refers to that axis.
+    fn vocabulary_axis(&mut self, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
+        let AxisBinder { name, size, span } = binders.first()?;
+        let existing = env.find(&name.text).map(|local| local.val.clone());
+        let top_k = match (binders.len(), size, existing) {
+            (_, _, Some(Val::Poison)) => return None,
+            (1, None, Some(Val::Axis(axis))) if matches!(self.graph.axis(axis).size, AxisSize::Vocabulary(_)) => {
+                return Some(axis);
+            }
+            (1, None, None) => None,
+            (1, Some(Size::Fixed(k)), None) => Some(self.integer(k, env, &name.text, (1, MAX_GROUP))?),
+            _ => {
+                let error = Diagnostic::error(
+                    Code::AxisBracket,
+                    *span,
+                    "the bracket of `logp` names the vocabulary axis; only its first use can give a size",
+                );
+                return self.fail(error.help("`[V]` covers all tokens and `[V: 64]` the 64 likeliest; later calls write `[V]`. Omit the bracket to score the response's own tokens"));
+            }
+        };
+
+        if !self.check_name_free(name, env) {
+            return None;
+        }
+        let axis = self.new_axis(&name.text, AxisSize::Vocabulary(top_k), vec![], *span);
+        self.record_val(name.span, Some(name.span), &Val::Axis(axis));
+        env.push(name, Val::Axis(axis), LocalKind::Axis);
+        Some(axis)
+    }
+}

@@ -1,0 +1,13 @@
+//! Prompts, rollouts, and the calls of models and rewards that read them.
+
+mod chat;
+mod latest;
+mod member;
+pub(super) mod prompt;
+mod reward;
+pub(super) mod roles;
+mod rollout;
+mod select;
+mod start;
+mod steps;
+mod verb;
