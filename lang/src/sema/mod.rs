@@ -29,7 +29,8 @@ use crate::overrides::Override;
 use crate::source::{FileId, Sources, Span};
 
 pub(crate) use draft::{finish, loss_terms, unscored};
-pub(crate) use names::module::{Def, Module};
+pub(crate) use names::imports::Def;
+pub(crate) use names::modules::Modules;
 pub(crate) use names::scope::{Env, LocalKind};
 pub(crate) use params::replacement;
 pub(crate) use rollouts::prompt::{Prompt, PromptOrigin};
@@ -132,8 +133,8 @@ pub(crate) struct Sema<'a> {
     pub diagnostics: Vec<Diagnostic>,
     /// Gives the text of an imported file.
     pub load: &'a dyn Fn(&str) -> Option<String>,
-    /// The program, the prelude, then imports.
-    pub modules: Vec<Module>,
+    /// The program, the prelude and the imports, with their names.
+    pub modules: Modules,
     /// The graph so far; its dag is filled at the end.
     pub graph: Graph,
     /// Nodes so far, every one after those it reads.
@@ -188,14 +189,12 @@ pub(crate) struct Sema<'a> {
     pub indexed_axis: IndexedAxis,
     /// Name resolutions and types, for editors.
     pub facts: Facts,
-    /// Unresolved names by module, so that each is reported once.
-    pub reported_names: BTreeSet<(usize, String)>,
     /// Paths of imported files, in the order met.
     pub imported: Vec<String>,
     /// `name=value` as given for this run.
     pub overrides: Vec<Override>,
-    /// Params that several texts share.
-    pub settings: params::settings::Settings,
+    /// The settings whose defaults are being evaluated, outermost first.
+    pub pending_settings: Vec<String>,
     /// The program's task, if it imports one.
     pub task: Option<task::Task>,
     /// Whether the task could not be loaded, so that an unknown override may be one of its params.
@@ -208,7 +207,7 @@ impl<'a> Sema<'a> {
             sources: Sources::default(),
             diagnostics: vec![],
             load,
-            modules: vec![],
+            modules: Modules::default(),
             graph: empty_graph(name),
             nodes: vec![],
             interned: HashMap::new(),
@@ -236,10 +235,9 @@ impl<'a> Sema<'a> {
             is_standalone: false,
             indexed_axis: IndexedAxis::default(),
             facts: Facts::default(),
-            reported_names: BTreeSet::new(),
             imported: vec![],
             overrides: vec![],
-            settings: params::settings::Settings::default(),
+            pending_settings: Vec::default(),
             task: None,
             task_failed_to_load: false,
         }

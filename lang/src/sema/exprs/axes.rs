@@ -206,7 +206,7 @@ impl Sema<'_> {
     }
 
     fn is_item(&self, name: &str, env: &Env) -> bool {
-        self.item(name, env.module).is_some()
+        self.modules.item(name, env.module).is_some()
     }
 
     /// Maps each axis to the operand's version of it, which may be a selection. Fails if the operand lacks one.

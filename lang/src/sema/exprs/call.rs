@@ -106,10 +106,10 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")));
         }
         self.no_reward_outside_run(name, callee.span, env.module)?;
-        if self.has_unparsed_items(env.module) {
+        if self.modules.has_unparsed_items(env.module) {
             return None;
         }
-        let is_first_report = self.reported_names.insert((env.module, name.to_string()));
+        let is_first_report = self.modules.reported_names.insert((env.module, name.to_string()));
         if !is_first_report {
             return None;
         }
@@ -151,7 +151,7 @@ impl Sema<'_> {
         args: &[Arg],
         env: &mut Env,
     ) -> Option<Val> {
-        let function = &*self.function(module, item)?;
+        let function = &*self.modules.function(module, item)?;
         self.inlined.insert((module, item));
         self.check_no_recursion(module, item, callee)?;
 
@@ -222,7 +222,7 @@ impl Sema<'_> {
 
         let mut path: Vec<String> = self.inline_stack[start..]
             .iter()
-            .filter_map(|(m, i)| Some(format!("`{}`", self.function_name(*m, *i)?.text)))
+            .filter_map(|(m, i)| Some(format!("`{}`", self.modules.function_name(*m, *i)?.text)))
             .collect();
         path.push(format!("`{}`", callee.text));
         self.fail(

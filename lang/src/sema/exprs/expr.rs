@@ -42,7 +42,7 @@ impl Sema<'_> {
 
         self.depth += 1;
         // A name resolves in the file where it is written, even if another file uses it as an option or a default.
-        let module = self.module_of(expr.span);
+        let module = self.modules.module_of(expr.span);
         let val = if module == env.module {
             self.lower_by_kind(expr, env)
         } else {

@@ -17,7 +17,7 @@ impl Sema<'_> {
     /// Whether the size of an evaluation is the run's `held_rows=`.
     pub(crate) fn is_given_held_rows(&self, size: AxisSize) -> bool {
         let given = self.graph.params.iter().find(|param| param.name == "held_rows" && param.overridden);
-        let rows = given.filter(|_| self.settings.module.is_some()).and_then(|param| param.value.number());
+        let rows = given.filter(|_| self.modules.settings.is_some()).and_then(|param| param.value.number());
         rows.is_some_and(|rows| size == AxisSize::Fixed(rows as usize))
     }
 
@@ -68,7 +68,8 @@ impl Sema<'_> {
         let columns =
             items.flat_map(|item| if let ItemKind::Data(data) = &item.kind { &data.columns[..] } else { &[] });
         let names = columns.map(|column| column.name.text.as_str());
-        let lacking = Vec::from_iter(names.filter(|name| !held_has(name) && self.item(name, PROGRAM).is_some()));
+        let lacking =
+            Vec::from_iter(names.filter(|name| !held_has(name) && self.modules.item(name, PROGRAM).is_some()));
 
         let evaluations = self.modules[PROGRAM].file.items.iter().filter_map(|item| match &item.kind {
             ItemKind::Eval(eval) if eval.over.text == HELD => Some(eval),

@@ -87,7 +87,7 @@ impl Sema<'_> {
 
     /// Declares data, states, rewards and models, so that models may refer to each other.
     fn declare(&mut self, file: &ast::File) {
-        let module = self.module_of(Span::new(file.id, 0, 0));
+        let module = self.modules.module_of(Span::new(file.id, 0, 0));
         let mut items: Vec<&ast::Item> = file.items.iter().collect();
         // Pools and per-row states refer to a dataset that may be written below them, so they are declared last.
         items.sort_by_key(|item| match &item.kind {
@@ -218,7 +218,7 @@ impl Sema<'_> {
             let param = &self.graph.params[index];
             // With `std.settings`, a param that is unused here may be needed with other overrides or algorithms.
             let is_own_param_at_defaults = self.overrides.is_empty() && param.span.file == file.id;
-            let should_be_used = self.settings.module.is_none() || is_own_param_at_defaults;
+            let should_be_used = self.modules.settings.is_none() || is_own_param_at_defaults;
             if should_be_used && !self.used.contains(&UsedItem::Param(index)) && !param.name.starts_with('_') {
                 let warning = Diagnostic::warning(
                     Code::UnusedParam,

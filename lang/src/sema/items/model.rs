@@ -126,7 +126,7 @@ impl Sema<'_> {
     /// Evaluates an option that may be written as a bare word, as in `dtype: bf16`, or as a constant text.
     pub(crate) fn word(&mut self, expr: &Expr, what: &str) -> Option<String> {
         match &expr.kind {
-            ExprKind::Name(n) if self.item(n, self.module_of(expr.span)).is_none() => Some(n.clone()),
+            ExprKind::Name(n) if self.modules.item(n, self.modules.module_of(expr.span)).is_none() => Some(n.clone()),
             _ => self.text_of(expr, &mut Env::of_program(), what),
         }
     }

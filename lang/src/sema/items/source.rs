@@ -366,7 +366,9 @@ impl Sema<'_> {
     /// Whether an option is the keyword `worst`. A param of that name comes first.
     fn is_worst(&self, option: &Expr) -> bool {
         match &option.kind {
-            ExprKind::Name(name) => name == "worst" && self.item(name, self.module_of(option.span)).is_none(),
+            ExprKind::Name(name) => {
+                name == "worst" && self.modules.item(name, self.modules.module_of(option.span)).is_none()
+            }
             ExprKind::Text(text) => text == "worst",
             _ => false,
         }

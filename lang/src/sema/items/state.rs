@@ -77,7 +77,7 @@ impl Sema<'_> {
     /// the step's first dataset that has it.
     fn state_rows(&mut self, name: &Name) -> Option<(DataId, Option<usize>)> {
         let keyed = self.written_step().into_iter().flat_map(|step| &step.batches).find_map(|batch| {
-            let Def::Data(data) = self.item(&batch.over.text, PROGRAM)? else {
+            let Def::Data(data) = self.modules.item(&batch.over.text, PROGRAM)? else {
                 return None;
             };
             let columns = &self.graph.data[data.0 as usize].columns;
@@ -86,7 +86,7 @@ impl Sema<'_> {
             Some((data, Some(key)))
         });
 
-        let names_item = self.item(&name.text, PROGRAM).is_some();
+        let names_item = self.modules.item(&name.text, PROGRAM).is_some();
         let (data, key) = match keyed {
             Some(keyed) if !names_item => keyed,
             _ => (self.dataset(name)?, None),
@@ -140,7 +140,7 @@ impl Sema<'_> {
         }
         self.nexts.push((name.text.clone(), name.span));
 
-        let item = self.item_at(&name.text, PROGRAM);
+        let item = self.modules.item_at(&name.text, PROGRAM);
         if let Some((def, at)) = &item {
             self.record_def(name.span, *at, def);
         }

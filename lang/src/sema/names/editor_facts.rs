@@ -30,7 +30,7 @@ impl Sema<'_> {
     /// a `use` line, the item's own declaration is recorded as the definition instead.
     pub(crate) fn record_def(&mut self, span: Span, at: Span, def: &Def) {
         let at = match def {
-            Def::Fn { module, item } => self.function_name(*module, *item).map_or(at, |n| n.span),
+            Def::Fn { module, item } => self.modules.function_name(*module, *item).map_or(at, |n| n.span),
             Def::FromTask => self.imported_definition(self.sources.get(span.file).slice(span)).unwrap_or(at),
             Def::Data(data) => self.graph.data[data.0 as usize].span,
             Def::Reward(reward) => self.graph.rewards[reward.0 as usize].span,
@@ -60,7 +60,7 @@ impl Sema<'_> {
 
     /// Records the target of a call.
     pub(crate) fn record_callee(&mut self, callee: &Name, module: usize) {
-        match self.item_at(&callee.text, module) {
+        match self.modules.item_at(&callee.text, module) {
             Some((def, at)) => self.record_def(callee.span, at, &def),
             None if Builtin::named(&callee.text).is_some() => {
                 self.record(callee.span, None, NameKind::Builtin);

@@ -20,10 +20,11 @@ impl Sema<'_> {
         self.link_lone_task();
 
         for (name, value) in inputs {
-            let is_of_task = self.task.as_ref().is_some_and(|task| self.declaration(task.module, name).is_some());
+            let is_of_task =
+                self.task.as_ref().is_some_and(|task| self.modules.declaration(task.module, name).is_some());
             if is_of_task
-                || self.declaration(PROGRAM, name).is_some()
-                || matches!(self.item(name, PROGRAM), Some(Def::Setting))
+                || self.modules.declaration(PROGRAM, name).is_some()
+                || matches!(self.modules.item(name, PROGRAM), Some(Def::Setting))
             {
                 self.add_overrides(&[(name.clone(), value.clone())]);
             }
@@ -54,7 +55,7 @@ impl Sema<'_> {
                 _ => false,
             })
         };
-        self.is_standalone && (declares(module) || matches!(self.item(name, module), Some(Def::FromTask)))
+        self.is_standalone && (declares(module) || matches!(self.modules.item(name, module), Some(Def::FromTask)))
     }
 
     /// The input that stands for a state or a column.

@@ -96,11 +96,15 @@ impl Sema<'_> {
             self.record_val(span, Some(def), &Val::Expr(column));
             return Some(self.column_in_scope(name, column, env));
         }
-        if name == "prompt" && env.columns && self.is_task_module(env.module) && self.item(name, env.module).is_none() {
+        if name == "prompt"
+            && env.columns
+            && self.is_task_module(env.module)
+            && self.modules.item(name, env.module).is_none()
+        {
             return self.task_value(name, span);
         }
 
-        if let Some((def, at)) = self.item_at(name, env.module) {
+        if let Some((def, at)) = self.modules.item_at(name, env.module) {
             self.record_def(span, at, &def);
             return self.item_value(&def, name, span);
         }
@@ -116,18 +120,6 @@ impl Sema<'_> {
         let val = Val::Expr(self.counter(counter, span));
         self.record_val(span, None, &val);
         Some(val)
-    }
-
-    /// An item of the file, or of the prelude.
-    pub(crate) fn item(&self, name: &str, module: usize) -> Option<Def> {
-        self.item_at(name, module).map(|(def, _)| def)
-    }
-
-    /// An item, and where it is defined.
-    pub(crate) fn item_at(&self, name: &str, module: usize) -> Option<(Def, Span)> {
-        let in_module = self.modules.get(module)?.names.get(name);
-        let prelude = || self.modules.get(PRELUDE)?.names.get(name);
-        in_module.or_else(prelude).cloned().or_else(|| Some((self.settings_builtin(name)?, Span::default())))
     }
 
     fn item_value(&mut self, def: &Def, name: &str, span: Span) -> Option<Val> {
@@ -149,7 +141,7 @@ impl Sema<'_> {
                 self.task_value(name, span)
             }
             Def::Fn { module, item }
-                if self.is_task_module(*module) && self.function(*module, *item)?.params.is_empty() =>
+                if self.is_task_module(*module) && self.modules.function(*module, *item)?.params.is_empty() =>
             {
                 self.task_value(name, span)
             }
@@ -192,15 +184,10 @@ impl Sema<'_> {
     /// Whether an unknown name may come from text whose syntax error is already reported.
     pub(crate) fn may_be_unparsed(&self, name: &str, env: &Env) -> bool {
         let may_be_axis = name.starts_with(char::is_uppercase);
-        let has_parse_error =
-            env.has_unparsed_names || (may_be_axis && env.has_unparsed_axes) || self.has_unparsed_items(env.module);
+        let has_parse_error = env.has_unparsed_names
+            || (may_be_axis && env.has_unparsed_axes)
+            || self.modules.has_unparsed_items(env.module);
         has_parse_error && self.failed()
-    }
-
-    /// Whether an item of a file did not parse.
-    pub(crate) fn has_unparsed_items(&self, module: usize) -> bool {
-        let items = self.modules.get(module).map(|m| &m.file.items);
-        items.is_some_and(|items| items.iter().any(|item| matches!(item.kind, ItemKind::Bad(None))))
     }
 
     /// An abridged declaration of the body's first dataset, for messages.
@@ -217,7 +204,7 @@ impl Sema<'_> {
         if self.may_be_unparsed(name, env) {
             return None;
         }
-        let is_first_report = self.reported_names.insert((env.module, name.to_string()));
+        let is_first_report = self.modules.reported_names.insert((env.module, name.to_string()));
         if !is_first_report {
             return None;
         }
@@ -257,7 +244,8 @@ impl Sema<'_> {
                 });
         } else {
             // Each suggestion scans all names in scope, so their number is limited.
-            let names = if self.reported_names.len() > MAX_SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
+            let names =
+                if self.modules.reported_names.len() > MAX_SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
             if let Some(similar) = nearest(name, names.iter().map(String::as_str)) {
                 error = error
                     .help(format!("a similar name is in scope: `{similar}`"))

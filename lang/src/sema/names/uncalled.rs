@@ -79,7 +79,7 @@ impl Sema<'_> {
         match &expr.kind {
             ExprKind::Name(name) => {
                 let is_defined = env.find(name).is_some()
-                    || self.item(name, PROGRAM).is_some()
+                    || self.modules.item(name, PROGRAM).is_some()
                     || (self.is_task_module(PROGRAM) && self.task_definition(name).is_some())
                     || matches!(name.as_str(), "iteration" | "iterations");
                 if !is_defined {
@@ -87,7 +87,7 @@ impl Sema<'_> {
                 }
             }
             ExprKind::Call { callee, args, .. } => {
-                if self.item(&callee.text, PROGRAM).is_none() && Builtin::named(&callee.text).is_none() {
+                if self.modules.item(&callee.text, PROGRAM).is_none() && Builtin::named(&callee.text).is_none() {
                     self.unknown_function::<()>(callee, env);
                 }
                 for arg in args {

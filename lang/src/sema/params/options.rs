@@ -77,8 +77,9 @@ impl Sema<'_> {
             }
 
             let declared = Vec::from_iter(data.columns.iter().map(|column| column.name.text.as_str()));
-            let is_called =
-                |name: &str| name != MEASURE || self.override_of(name).is_some() || self.item(name, PROGRAM).is_some();
+            let is_called = |name: &str| {
+                name != MEASURE || self.override_of(name).is_some() || self.modules.item(name, PROGRAM).is_some()
+            };
             let has_reward = self
                 .replaceable_sources()
                 .iter()
@@ -115,8 +116,8 @@ impl Sema<'_> {
 
     /// The fields of `fn name() = { … }`.
     pub(crate) fn shared_record(&mut self, name: &str, module: usize) -> Option<Vec<Arg>> {
-        let Def::Fn { module, item } = self.item(name, module)? else { return None };
-        let function = self.function(module, item).filter(|f| f.params.is_empty() && f.bindings.is_empty())?;
+        let Def::Fn { module, item } = self.modules.item(name, module)? else { return None };
+        let function = self.modules.function(module, item).filter(|f| f.params.is_empty() && f.bindings.is_empty())?;
         let ExprKind::Record(fields) = &function.value.kind else { return None };
         self.inlined.insert((module, item));
         Some(fields.clone())
@@ -140,7 +141,7 @@ impl Sema<'_> {
         let mut shared = vec![];
         args.retain(|arg| {
             let Arg { label: None, value: Expr { kind: ExprKind::Name(name), span, .. } } = arg else { return true };
-            let module = self.module_of(*span);
+            let module = self.modules.module_of(*span);
             let Some(fields) = self.shared_record(name, module) else { return true };
             self.record_callee(&Name { text: name.clone(), span: *span }, module);
             shared.extend(fields);

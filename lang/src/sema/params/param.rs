@@ -26,7 +26,7 @@ impl Sema<'_> {
     /// Reads every `param` of the program, in order; a default may use the params above it.
     pub(crate) fn params(&mut self) {
         self.record_replacements();
-        if self.settings.module.is_some() {
+        if self.modules.settings.is_some() {
             return self.shared_params();
         }
         let file = self.modules[PROGRAM].file.clone();
@@ -114,7 +114,7 @@ impl Sema<'_> {
 
     pub(crate) fn names_param(&self, expr: &ast::Expr) -> bool {
         let ExprKind::Name(name) = &expr.kind else { return false };
-        matches!(self.item(name, self.module_of(expr.span)), Some(Def::Param(_) | Def::Setting))
+        matches!(self.modules.item(name, self.modules.module_of(expr.span)), Some(Def::Param(_) | Def::Setting))
     }
 
     /// The value of a param: the override `given`, or else the default.
@@ -127,7 +127,7 @@ impl Sema<'_> {
 
         // An overridden default is still checked, except for shared params: their default and range may come from
         // different files.
-        let is_checked = given.is_none() || self.settings.module.is_none();
+        let is_checked = given.is_none() || self.modules.settings.is_none();
         let default = match &declared.default {
             Some(expr) if is_checked => Some(self.param_default(declared, expr, &domain, &range)),
             _ => None,

@@ -45,7 +45,7 @@ impl Sema<'_> {
 
         // The training rows, `held`, `score` and `measure` can be replaced even if the task does not declare them under these names.
         if let Some(task) = &self.task {
-            let has_score = self.item("score", PROGRAM).is_some() || self.task_definition("score").is_some();
+            let has_score = self.modules.item("score", PROGRAM).is_some() || self.task_definition("score").is_some();
             let shared = [
                 (task.imported_rows.as_deref(), "data"),
                 (Some("held"), "data"),
@@ -56,13 +56,13 @@ impl Sema<'_> {
                 if let Some(name) = name.filter(|name| sources.iter().all(|known| known.name.text != *name)) {
                     // The measure has no declaration in any text.
                     let argument = self.override_of(name).filter(|_| name == MEASURE).map(|given| given.span);
-                    let declaration = self.item_at(name, PROGRAM).map(|(_, span)| span);
+                    let declaration = self.modules.item_at(name, PROGRAM).map(|(_, span)| span);
                     let span = argument.or(declaration).unwrap_or(task.rows.name.span);
                     sources.push(Replaceable { name: Name { text: name.into(), span }, keyword, columns: vec![] });
                 }
             }
             // If the program has a param of the same name, `name=value` sets that param.
-            sources.retain(|source| self.declaration(PROGRAM, &source.name.text).is_none());
+            sources.retain(|source| self.modules.declaration(PROGRAM, &source.name.text).is_none());
         }
         sources
     }

@@ -114,8 +114,9 @@ impl Sema<'_> {
     /// Whether the program applies a model's setting by itself, or means something else by its name. A default that
     /// depends on it, such as that of `lr`, does neither.
     fn hides_model_setting(&self, name: &str) -> bool {
-        let type_in = |module: usize| self.declaration(module, name).map(|(param, _)| self.quote(param.ty.span));
-        let has_own_type = type_in(PROGRAM) != self.settings.module.and_then(type_in);
+        let type_in =
+            |module: usize| self.modules.declaration(module, name).map(|(param, _)| self.quote(param.ty.span));
+        let has_own_type = type_in(PROGRAM) != self.modules.settings.and_then(type_in);
         let params = self.modules[PROGRAM].file.items.iter().filter(|item| matches!(item.kind, ItemKind::Param(_)));
         let is_in_default = |span: Span| params.clone().any(|param| param.span.contains(span));
         self.reads_of_own_param(PROGRAM, name).into_iter().any(|span| has_own_type || !is_in_default(span))
@@ -123,7 +124,7 @@ impl Sema<'_> {
 
     /// The places at which a module reads a param that it declares.
     pub(crate) fn reads_of_own_param(&self, module: usize, name: &str) -> Vec<Span> {
-        let Some((param, _)) = self.declaration(module, name) else { return vec![] };
+        let Some((param, _)) = self.modules.declaration(module, name) else { return vec![] };
         let file = &self.modules[module].file;
         let names = Names::of(file, &self.sources.get(file.id).text);
         let mentions = names.item(name).into_iter().flat_map(|def| names.mentions_of(def));
@@ -132,7 +133,7 @@ impl Sema<'_> {
 
     /// The fields of `fn name() = { … }` in `std.settings`.
     fn option_record(&self, name: &str) -> &[Arg] {
-        let mut items = self.settings.module.iter().flat_map(|module| &self.modules[*module].file.items);
+        let mut items = self.modules.settings.iter().flat_map(|module| &self.modules[*module].file.items);
         let value = items.find_map(|item| match &item.kind {
             ItemKind::Fn(function) if function.name.text == name => Some(&function.value.kind),
             _ => None,

@@ -4,20 +4,11 @@
 //! one param. A setting is evaluated at its first use. So its default may read a param of another file, and a run records
 //! only the settings that it needs.
 
-use crate::ast::{self, Item, ItemKind};
+use crate::ast::{self, ItemKind};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::Const;
 use crate::sema::{Def, PROGRAM, Sema, UsedItem};
 use crate::source::Span;
-
-/// The shared params of the program that is being lowered.
-#[derive(Default)]
-pub(crate) struct Settings {
-    /// `std.settings`, if any text imports it.
-    pub module: Option<usize>,
-    /// The params whose defaults are being evaluated, outermost first.
-    evaluating: Vec<String>,
-}
 
 /// The built-in functions that exist only with `std.settings`.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,7 +24,7 @@ impl Sema<'_> {
     /// Loads `std.settings`, `std.task` or a shipped task, and returns the module's index. `self.load` is asked first,
     /// since a stored run keeps the copies that it started with.
     pub(crate) fn load_declarations(&mut self, path: &str) -> Option<usize> {
-        if let Some(known) = self.modules.iter().position(|module| module.name == path) {
+        if let Some(known) = self.modules.index_of(path) {
             return Some(known);
         }
         let shipped = rlhf_stdlib::declarations(path)?;
@@ -41,7 +32,7 @@ impl Sema<'_> {
         self.imports(module);
 
         if path == "std.settings" {
-            self.settings.module = Some(module);
+            self.modules.settings = Some(module);
             self.define_settings(module);
         }
         Some(module)
@@ -50,7 +41,7 @@ impl Sema<'_> {
     /// Evaluates the params that the program declares or imports, and those that the run gives.
     pub(super) fn shared_params(&mut self) {
         for file in self.written_files() {
-            self.define_settings(self.module_of(Span::new(file.id, 0, 0)));
+            self.define_settings(self.modules.module_of(Span::new(file.id, 0, 0)));
         }
 
         let mut visible =
@@ -79,10 +70,10 @@ impl Sema<'_> {
         }
 
         let (declared, doc) = self.merged_declaration(name)?;
-        if self.settings.evaluating.iter().any(|pending| pending == name) {
+        if self.pending_settings.iter().any(|pending| pending == name) {
             let message = format!(
                 "the default of `{name}` depends on itself: `{}` → `{name}`",
-                self.settings.evaluating.join("` → `")
+                self.pending_settings.join("` → `")
             );
             return self
                 .fail(Diagnostic::error(Code::Cycle, declared.name.span, message).help("make one of them a constant"));
@@ -91,9 +82,9 @@ impl Sema<'_> {
         // Hide the calls that are being inlined, so that an error in the default is not blamed on the function that
         // happens to read the setting first.
         let callers = (std::mem::take(&mut self.inline_stack), std::mem::take(&mut self.call_sites));
-        self.settings.evaluating.push(name.into());
+        self.pending_settings.push(name.into());
         let index = self.add_param(&declared, doc);
-        self.settings.evaluating.pop();
+        self.pending_settings.pop();
         (self.inline_stack, self.call_sites) = callers;
 
         // If the command line gives `epochs=` and no `steps=`, then `steps` becomes 0, which lets the epochs set the
@@ -122,14 +113,6 @@ impl Sema<'_> {
         })
     }
 
-    /// A module's `param` item of this name, with its doc comment.
-    pub(crate) fn declaration(&self, module: usize, name: &str) -> Option<(&ast::Param, Option<&String>)> {
-        self.modules[module].file.items.iter().find_map(|item| match item {
-            Item { kind: ItemKind::Param(param), doc, .. } if param.name.text == name => Some((param, doc.as_ref())),
-            _ => None,
-        })
-    }
-
     /// Whether `name=none` switches a setting off. That holds for those that are empty in `std.settings`.
     pub(super) fn can_be_switched_off(&self, name: &str) -> bool {
         self.has_implicit_options() && matches!(self.library_default(name), Some("\"\"" | "[]"))
@@ -137,21 +120,8 @@ impl Sema<'_> {
 
     /// The default of a setting as `std.settings` writes it.
     pub(crate) fn library_default(&self, name: &str) -> Option<&str> {
-        let span = self.declaration(self.settings.module?, name)?.0.default.as_ref()?.span;
+        let span = self.modules.declaration(self.modules.settings?, name)?.0.default.as_ref()?.span;
         Some(self.sources.get(span.file).slice(span))
-    }
-
-    /// A built-in function that exists only with `std.settings`.
-    pub(crate) fn settings_builtin(&self, name: &str) -> Option<Def> {
-        self.settings.module?;
-        Some(Def::Builtin(match name {
-            "with_kl" => SettingsBuiltin::WithKl,
-            "has_adapter" => SettingsBuiltin::HasAdapter,
-            "reward_parts" => SettingsBuiltin::RewardParts,
-            "reward_weights" => SettingsBuiltin::RewardWeights,
-            "at_turns" => SettingsBuiltin::AtTurns,
-            _ => return None,
-        }))
     }
 
     fn define_settings(&mut self, module: usize) {
@@ -167,9 +137,10 @@ impl Sema<'_> {
     /// * for the type and the range: the program, `std.settings`, the task;
     /// * for the default: a task chosen for this run, the program, the program's own task, `std.settings`.
     fn merged_declaration(&self, name: &str) -> Option<(ast::Param, String)> {
-        let program = self.declaration(PROGRAM, name);
-        let library = self.declaration(self.settings.module?, name).filter(|_| !self.hides_sampling_setting(name));
-        let task = self.task.as_ref().and_then(|task| self.declaration(task.module, name));
+        let program = self.modules.declaration(PROGRAM, name);
+        let library =
+            self.modules.declaration(self.modules.settings?, name).filter(|_| !self.hides_sampling_setting(name));
+        let task = self.task.as_ref().and_then(|task| self.modules.declaration(task.module, name));
         let is_task_chosen = self.task.as_ref().is_some_and(|task| task.is_chosen);
         let chosen = if is_task_chosen { task } else { None };
 

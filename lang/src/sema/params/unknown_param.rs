@@ -61,7 +61,7 @@ const TRL_NAMES: &[(&str, &[&str])] = &[
 impl Sema<'_> {
     /// Reports the overrides that match no param, item or option.
     pub(crate) fn report_unknown_params(&mut self) {
-        if self.has_unparsed_items(PROGRAM) || self.task_failed_to_load {
+        if self.modules.has_unparsed_items(PROGRAM) || self.task_failed_to_load {
             return;
         }
 

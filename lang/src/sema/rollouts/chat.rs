@@ -33,7 +33,7 @@ impl Sema<'_> {
         // Otherwise, as in `images: false`, it is a template option like any other.
         let is_column = |expr: &Expr| {
             self.graph.declares_images()
-                || matches!(&expr.kind, ExprKind::Name(name) if self.item(name, env.module).is_none())
+                || matches!(&expr.kind, ExprKind::Name(name) if self.modules.item(name, env.module).is_none())
         };
         let (images, options): (Vec<_>, Vec<_>) =
             labelled.partition(|(name, expr)| *name == "images" && is_column(expr));

@@ -119,9 +119,9 @@ impl Sema<'_> {
         }
 
         let (callee, args) = self.call_parts(expr)?;
-        let module = self.module_of(expr.span);
+        let module = self.modules.module_of(expr.span);
         self.record_callee(callee, module);
-        let id = match self.item(&callee.text, module) {
+        let id = match self.modules.item(&callee.text, module) {
             Some(Def::Reward(id)) if self.graph.rewards[id.0 as usize].turns.is_some() => id,
             Some(Def::Poison) => return None,
             Some(_) => return self.fail(error),

@@ -235,7 +235,7 @@ impl Sema<'_> {
         let ExprKind::Call { callee, .. } = &with.kind else {
             return None;
         };
-        let Def::Reward(env) = self.item(&callee.text, self.module_of(callee.span))? else {
+        let Def::Reward(env) = self.modules.item(&callee.text, self.modules.module_of(callee.span))? else {
             return None;
         };
         Some(self.graph.rewards[env.0 as usize].options.agent.is_some())

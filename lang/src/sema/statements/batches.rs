@@ -91,7 +91,7 @@ impl Sema<'_> {
     /// Resolves the name of a dataset.
     pub(crate) fn dataset(&mut self, over: &Name) -> Option<DataId> {
         self.check_not_left_out(over)?;
-        let module = self.module_of(over.span);
+        let module = self.modules.module_of(over.span);
         if let Some((def, at)) = self.modules[module].names.get(&over.text).cloned() {
             self.record_def(over.span, at, &def);
         }
@@ -99,7 +99,7 @@ impl Sema<'_> {
         match self.modules[module].names.get(&over.text) {
             Some((Def::Data(data), _)) => Some(*data),
             Some((Def::Poison, _)) => None,
-            None if self.has_unparsed_items(module) => None,
+            None if self.modules.has_unparsed_items(module) => None,
             other => {
                 let problem = if other.is_some() {
                     "is not a dataset"
@@ -176,7 +176,7 @@ impl Sema<'_> {
         let ExprKind::Name(name) = &base.kind else {
             return None;
         };
-        match self.item(name, env.module)? {
+        match self.modules.item(name, env.module)? {
             Def::Data(data) if env.columns => self.batch_of(data),
             _ => None,
         }
@@ -278,6 +278,6 @@ impl Sema<'_> {
     }
 
     pub(crate) fn is_param(&self, name: &str) -> bool {
-        matches!(self.item(name, PROGRAM), Some(Def::Param(_) | Def::Setting))
+        matches!(self.modules.item(name, PROGRAM), Some(Def::Param(_) | Def::Setting))
     }
 }

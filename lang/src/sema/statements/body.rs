@@ -130,7 +130,7 @@ impl Sema<'_> {
 
     fn open_body(&mut self, scope: Scope, body: &[Stmt], span: Span) -> Env {
         self.body = Some(Body { scope, batches: vec![] });
-        Env { columns: true, later: bound_names(body), ..Env::of(self.module_of(span)) }
+        Env { columns: true, later: bound_names(body), ..Env::of(self.modules.module_of(span)) }
     }
 
     fn close_body(&mut self, env: Env) {
@@ -173,7 +173,7 @@ impl Sema<'_> {
             .or_else(|| self.modules[env.module].names.get(&name.text).map(|(_, s)| *s));
         match first {
             Some(first) => {
-                if let Some(Def::State(_)) = self.item(&name.text, env.module) {
+                if let Some(Def::State(_)) = self.modules.item(&name.text, env.module) {
                     self.report_rebound_state(name, first);
                     return false;
                 }
@@ -365,7 +365,7 @@ impl Sema<'_> {
         // From here on, the name is no longer among those that are bound further down.
         let position = env.later.iter().position(|(n, s)| *n == name.text && *s == name.span);
         let declaration = position.map(|i| env.later.remove(i));
-        if declaration.is_some() && mentions(value, &name.text) && self.item(&name.text, env.module).is_none() {
+        if declaration.is_some() && mentions(value, &name.text) && self.modules.item(&name.text, env.module).is_none() {
             self.report(
                 Diagnostic::error(Code::Cycle, name.span, format!("`{0}` depends on itself: `{0}` → `{0}`", name.text))
                     .help("names cannot be reassigned; choose another name for the new value"),

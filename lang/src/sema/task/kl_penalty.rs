@@ -33,7 +33,7 @@ impl Sema<'_> {
             let logp = Name { text: "logp".into(), span };
             values.push(self.forward_call(ForwardOutput::Logp, span, &logp, &args, &mut env, name)?);
         }
-        self.inline_with(self.function_of(self.settings.module?, "plus_kl")?, callee, &values)
+        self.inline_with(self.modules.function_of(self.modules.settings?, "plus_kl")?, callee, &values)
     }
 
     /// The frozen copy of a model, which is added if the program has none.

@@ -93,7 +93,7 @@ impl Sema<'_> {
 
     /// Whether an evaluation of the program is over held-out rows that its task does not have.
     pub(crate) fn lacks_held_rows(&self, over: &Name) -> bool {
-        over.text == HELD && matches!(self.item(HELD, self.module_of(over.span)), Some(Def::FromTask))
+        over.text == HELD && matches!(self.modules.item(HELD, self.modules.module_of(over.span)), Some(Def::FromTask))
     }
 
     /// Where the task defines a function, a reward or a column.
@@ -135,7 +135,7 @@ impl Sema<'_> {
             .here("needed here")
             .label(task.rows.name.span, format!("the task's rows have `{}`", columns.join("`, `")));
 
-        let is_first = self.reported_names.insert((task.module, wanted.clone()));
+        let is_first = self.modules.reported_names.insert((task.module, wanted.clone()));
         if is_first { self.fail(diagnostic.help(help)) } else { None }
     }
 
@@ -154,7 +154,7 @@ impl Sema<'_> {
         let imported_rows = import.names.iter().find(|name| self.is_stepped_over(name)).map(|name| name.text.clone());
 
         // If the program declares a param named `task`, then `task=` sets that param and chooses no task.
-        let has_task_param = self.declaration(PROGRAM, "task").is_some();
+        let has_task_param = self.modules.declaration(PROGRAM, "task").is_some();
         let given = if has_task_param { None } else { self.override_value("task").map(String::from) };
         let replaces_prompts = imported_rows.as_deref() == Some("prompts") && self.override_value("prompts").is_some();
         let name = match &given {
@@ -176,7 +176,7 @@ impl Sema<'_> {
 
     /// L016 if a value that looks like a task goes to the program's own param `task`.
     fn warn_of_own_task_param(&mut self) -> Option<()> {
-        let (param, _) = self.declaration(PROGRAM, "task")?;
+        let (param, _) = self.modules.declaration(PROGRAM, "task")?;
         let is_task = |given: &&str| given.ends_with(".rlhf") || rlhf_stdlib::tasks().any(|task| task == *given);
         let given = self.override_value("task").filter(is_task)?;
         let message = format!("`task={given}` sets the param `task` of `{}`, and chooses no task", self.graph.name);
@@ -254,7 +254,7 @@ impl Sema<'_> {
     /// lacks.
     fn task_export(&mut self, name: &Name) -> Option<Def> {
         let task = self.task.as_ref()?;
-        if self.declaration(task.module, &name.text).is_some() {
+        if self.modules.declaration(task.module, &name.text).is_some() {
             return Some(Def::Setting);
         }
         // An agent needs no prompt, a run may give the score, and held-out rows are optional.
@@ -263,7 +263,7 @@ impl Sema<'_> {
         {
             return Some(Def::FromTask);
         }
-        if self.has_unparsed_items(task.module) {
+        if self.modules.has_unparsed_items(task.module) {
             return None;
         }
 

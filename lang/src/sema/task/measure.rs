@@ -36,10 +36,10 @@ impl Sema<'_> {
             return None;
         }
         let super::Task { module, defaults, .. } = *self.task.as_ref()?;
-        let mut held = [module, PROGRAM].into_iter().filter_map(|module| self.item_at(HELD, module));
+        let mut held = [module, PROGRAM].into_iter().filter_map(|module| self.modules.item_at(HELD, module));
 
         let (problem, help) = match held.find(|(def, _)| matches!(def, Def::Data(_))) {
-            _ if self.item("policy", defaults).is_none() => {
+            _ if self.modules.item("policy", defaults).is_none() => {
                 ("a trained language model", "it scores sampled responses; leave it out")
             }
             None => ("held-out rows", "add `held=0.1`, or `held=FILE`"),

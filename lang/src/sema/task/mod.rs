@@ -48,11 +48,6 @@ enum DefaultEvaluation {
 }
 
 impl Sema<'_> {
-    /// The module that contains a span. An option from the command line belongs to the program.
-    pub(crate) fn module_of(&self, span: Span) -> usize {
-        self.modules.iter().position(|module| module.file.id == span.file).unwrap_or(PROGRAM)
-    }
-
     pub(crate) fn task_file(&self) -> Option<FileId> {
         Some(self.modules[self.task.as_ref()?.module].file.id)
     }
@@ -83,7 +78,7 @@ impl Sema<'_> {
         let callee = Name { text: name.into(), span };
         let has_agent = self.graph.rewards.iter().any(|env| env.options.agent.is_some());
 
-        let val = match self.function_of(task.module, name) {
+        let val = match self.modules.function_of(task.module, name) {
             Some(function) => self.inline_with(function, &callee, &[])?,
             // The column is looked up from a span in the task's file, since it is in scope only there.
             None => Val::Expr(match self.column(name, declared) {
@@ -118,9 +113,9 @@ impl Sema<'_> {
 
         let is_evaluation = |item: &ast::Item| matches!(item.kind, ItemKind::Eval(_));
         let has_evaluation = self.written_files().iter().any(|file| file.items.iter().any(is_evaluation));
-        let rows = match self.item_at(HELD, module) {
+        let rows = match self.modules.item_at(HELD, module) {
             // A task that is checked alone has no step, so an evaluation on its training rows checks its prompt and score.
-            None if module == PROGRAM => self.item_at(&self.task.as_ref()?.rows.name.text, PROGRAM),
+            None if module == PROGRAM => self.modules.item_at(&self.task.as_ref()?.rows.name.text, PROGRAM),
             held => held,
         };
         let has_score = self.has_own_reward() || self.has_scored() || self.override_value("score").is_some();
@@ -168,7 +163,7 @@ impl Sema<'_> {
     /// Wraps lowered values as syntax, so that the compiler can make a call that is not in the text. Each value is
     /// bound to a made-up name in a new scope. Returns arguments that read those names, and that scope.
     fn as_arguments(&self, values: &[Val], span: Span) -> (Vec<Arg>, Env) {
-        let mut env = Env::of(self.module_of(span));
+        let mut env = Env::of(self.modules.module_of(span));
         let mut args = vec![];
         for (position, value) in values.iter().enumerate() {
             // The names are `0`, `1`, …, which cannot clash with an identifier.
@@ -177,13 +172,5 @@ impl Sema<'_> {
             args.push(Arg { label: None, value: Expr { id: ExprId(0), span, kind: ExprKind::Name(name.text) } });
         }
         (args, env)
-    }
-
-    /// The function of this name in a module, by its module and index.
-    fn function_of(&self, module: usize, name: &str) -> Option<(usize, usize)> {
-        match self.item(name, module)? {
-            Def::Fn { module, item } => Some((module, item)),
-            _ => None,
-        }
     }
 }

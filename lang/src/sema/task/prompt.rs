@@ -27,7 +27,7 @@ impl Sema<'_> {
     /// Whether a name is a prompt of the task's rows here. It then wins over a column of the program's own data.
     pub(crate) fn is_imported_prompt(&self, name: &str, env: &Env) -> bool {
         is_prompt_name(name)
-            && matches!(self.item(name, env.module), Some(Def::FromTask))
+            && matches!(self.modules.item(name, env.module), Some(Def::FromTask))
             && self.datasets().any(|data| Some(data.span.file) == self.task_file())
     }
 
@@ -37,7 +37,7 @@ impl Sema<'_> {
             return Val::Expr(column);
         }
         let has_function =
-            self.function_of(env.module, name).is_some_and(|function| !self.inline_stack.contains(&function));
+            self.modules.function_of(env.module, name).is_some_and(|function| !self.inline_stack.contains(&function));
         match self.as_task_value(name, Val::Expr(column)) {
             Val::Prompt(prompt) if has_function && name == "prompt" => {
                 Val::Prompt(Prompt { origin: PromptOrigin::TaskColumn, ..prompt })
@@ -87,7 +87,7 @@ impl Sema<'_> {
     pub(crate) fn add_task_sampling(&mut self, args: &mut Vec<Arg>) {
         let Some(task) = &self.task else { return };
         for module in [task.module, task.defaults] {
-            match (self.shared_record("sampling", module), self.item_at("sampling", module)) {
+            match (self.shared_record("sampling", module), self.modules.item_at("sampling", module)) {
                 (Some(options), _) => add_missing(args, options),
                 (None, Some((Def::Fn { .. }, span))) => self.report(
                     Diagnostic::error(Code::WrongType, span, "`sampling` must be a record of options for `generate`")
@@ -115,7 +115,7 @@ impl Sema<'_> {
 
     /// M131 if a task's prompt is a bare column of text, since `prompts=` would read the same file in another way.
     fn warn_of_plain_column(&mut self) -> Option<()> {
-        let task = self.task.as_ref().filter(|task| self.function_of(task.module, "prompt").is_none())?;
+        let task = self.task.as_ref().filter(|task| self.modules.function_of(task.module, "prompt").is_none())?;
         let span = task.rows.columns.iter().find(|column| column.name.text == "prompt")?.name.span;
         let message = "this column is continued as plain text; with `prompts=`, it would go through the chat template";
         let help = "add `fn prompt() = chat(prompt)` to the task for the template, or `fn prompt() = prompt` to keep plain text";
@@ -154,7 +154,7 @@ impl Sema<'_> {
 
     /// The row condition of `skip_long`, which is the task's `fits()`; `None` if that is off.
     fn response_length_filter(&mut self, span: Span) -> Option<ExprRef> {
-        self.function_of(self.task.as_ref()?.module, "fits")?;
+        self.modules.function_of(self.task.as_ref()?.module, "fits")?;
         if self.setting_value("skip_long")? != Const::Bool(true) {
             return None;
         }

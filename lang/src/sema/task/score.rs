@@ -65,7 +65,7 @@ pub(super) enum Scorer {
 impl Sema<'_> {
     /// The item that a call names. With a task, `score(roll)` is the task's, and `score(model, roll)` stays the built-in.
     pub(crate) fn callee_item(&self, callee: &Name, args: &[Arg], module: usize) -> Option<Def> {
-        let item = self.item(&callee.text, module);
+        let item = self.modules.item(&callee.text, module);
         let is_imported = matches!(item, Some(Def::FromTask));
         if callee.text == "score" && (is_imported || self.is_task_module(module)) {
             let has_model = args.iter().filter(|arg| arg.label.is_none()).count() > 1;
@@ -73,7 +73,7 @@ impl Sema<'_> {
         }
         match &self.task {
             // An imported column such as `answer` hides no built-in.
-            Some(task) if is_imported => self.item(&callee.text, task.module),
+            Some(task) if is_imported => self.modules.item(&callee.text, task.module),
             // Nor does the setting `stop`.
             _ if matches!(item, Some(Def::Setting)) && Builtin::named(&callee.text).is_some() => None,
             _ => item,
@@ -320,8 +320,8 @@ impl Sema<'_> {
     /// The value of `score=` if the run gives none: the program's `default_score()`, the task's, or else `task`.
     fn default_score(&mut self, call: Span) -> Option<(String, Span)> {
         for module in [PROGRAM, self.task.as_ref()?.module] {
-            let Some((module, item)) = self.function_of(module, "default_score") else { continue };
-            let value = &self.function(module, item)?.value;
+            let Some((module, item)) = self.modules.function_of(module, "default_score") else { continue };
+            let value = &self.modules.function(module, item)?.value;
             let list = self.text_of(value, &mut Env::of(module), "default_score")?;
             if !list.is_empty() {
                 return Some((list, value.span));
@@ -363,7 +363,7 @@ impl Sema<'_> {
                 return Some(Scorer::Model(self.add_model(name, kind)));
             }
             ScoreEntry::Task if task_reward.is_none() => {
-                return Some(self.function_of(module, "score").map_or(Scorer::Environment, Scorer::Function));
+                return Some(self.modules.function_of(module, "score").map_or(Scorer::Environment, Scorer::Function));
             }
             ScoreEntry::Task => (task_reward?, None),
             ScoreEntry::LlmJudge => (self.reward_item(defaults, "llm_judge")?, None),

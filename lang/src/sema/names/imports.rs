@@ -1,4 +1,4 @@
-//! Modules and imports.
+//! Loading of modules, their imports, and the definition of their names.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,6 +10,8 @@ use crate::sema::params::settings::SettingsBuiltin;
 use crate::sema::{PROGRAM, Sema, nearest};
 use crate::source::{Source, Span};
 use crate::syntax::library::Library;
+
+use super::modules::Module;
 
 /// The definition that an item's name resolves to.
 #[derive(Clone, Debug)]
@@ -36,21 +38,6 @@ pub(crate) enum Def {
     Poison,
 }
 
-/// A parsed file and the names visible in it.
-pub(crate) struct Module {
-    /// `std.kl`, or a path as written.
-    pub name: String,
-    pub file: Rc<ast::File>,
-    /// Items and imports, with the place that introduced them.
-    pub names: BTreeMap<String, (Def, Span)>,
-    /// Whether its imports are being resolved; reaching it again is an import cycle.
-    pub is_importing: bool,
-    /// The lazily parsed functions of a standard library module.
-    pub library: Option<Library>,
-    /// Functions that were called.
-    pub functions: BTreeMap<usize, Rc<ast::Fn>>,
-}
-
 impl Sema<'_> {
     /// Adds a text as a module, with its functions and imports as names.
     pub(crate) fn add_module(&mut self, name: &str, text: &str) -> usize {
@@ -62,8 +49,7 @@ impl Sema<'_> {
 
     /// Adds a parsed file as a module; its imports are read by [`Sema::imports`].
     pub(crate) fn adopt(&mut self, name: &str, file: ast::File) -> usize {
-        let index = self.modules.len();
-        self.modules.push(Module {
+        let index = self.modules.add(Module {
             name: name.into(),
             file: Rc::new(file),
             names: BTreeMap::new(),
@@ -113,25 +99,6 @@ impl Sema<'_> {
         index
     }
 
-    /// A function's tree.
-    pub(crate) fn function(&mut self, module: usize, item: usize) -> Option<Rc<ast::Fn>> {
-        let owner = self.modules.get_mut(module)?;
-        if let Some(cached) = owner.functions.get(&item) {
-            return Some(cached.clone());
-        }
-
-        let function = match &owner.library {
-            Some(library) => library.function(item)?,
-            None => match &owner.file.items.get(item)?.kind {
-                ItemKind::Fn(f) => f.clone(),
-                _ => return None,
-            },
-        };
-        let function = Rc::new(function);
-        owner.functions.insert(item, function.clone());
-        Some(function)
-    }
-
     /// Resolves the imports of a module.
     pub(crate) fn imports(&mut self, index: usize) {
         let file = self.modules[index].file.clone();
@@ -173,7 +140,8 @@ impl Sema<'_> {
     /// folder, since programs anywhere may use it.
     fn imported_path(&self, importer: usize, path: &str) -> String {
         // The importer belongs to the task if the task's own imports are still being resolved.
-        let is_within_task = |task: &&str| self.modules[..=importer].iter().any(|m| m.is_importing && m.name == *task);
+        let is_within_task =
+            |task: &&str| self.modules.iter().take(importer + 1).any(|m| m.is_importing && m.name == *task);
         match self.override_value("task").filter(is_within_task).and_then(|task| task.rsplit_once('/')) {
             Some((folder, _)) if !path.starts_with(['/', '~']) => format!("{folder}/{path}"),
             _ => path.into(),
@@ -182,7 +150,7 @@ impl Sema<'_> {
 
     /// Loads a module of the standard library, and returns its index.
     pub(crate) fn load_standard_module(&mut self, path: &str, span: Span) -> Option<usize> {
-        if let Some(known) = self.modules.iter().position(|m| m.name == path) {
+        if let Some(known) = self.modules.index_of(path) {
             return Some(known);
         }
         if path == "std.settings" {
@@ -208,9 +176,9 @@ impl Sema<'_> {
 
     /// Imports a library file, relative to the program.
     pub(crate) fn load_file(&mut self, path: &str, span: Span) -> Option<usize> {
-        if let Some(known) = self.modules.iter().position(|m| m.name == path) {
+        if let Some(known) = self.modules.index_of(path) {
             if self.modules[known].is_importing {
-                let importing = self.modules[known..].iter().filter(|m| m.is_importing);
+                let importing = self.modules.iter().skip(known).filter(|m| m.is_importing);
                 let mut names: Vec<String> = importing.map(|m| format!("`{}`", m.name)).collect();
                 names.push(format!("`{path}`"));
                 let cycle = names.join(" → ");
@@ -270,10 +238,12 @@ impl Sema<'_> {
         {
             return def.clone();
         }
-        if let Some(builtin) = self.settings_builtin(&name.text).filter(|_| self.settings.module == Some(module)) {
+        if let Some(builtin) =
+            self.modules.settings_builtin(&name.text).filter(|_| self.modules.settings == Some(module))
+        {
             return builtin;
         }
-        if self.has_unparsed_items(module) {
+        if self.modules.has_unparsed_items(module) {
             return Def::Poison;
         }
 
@@ -284,7 +254,7 @@ impl Sema<'_> {
         for candidate in &names {
             let is_similar = strsim::osa_distance(&name.text, candidate) <= 3 || candidate.starts_with(&name.text);
             if is_similar {
-                self.reported_names.insert((importer, candidate.clone()));
+                self.modules.reported_names.insert((importer, candidate.clone()));
             }
         }
 
@@ -313,18 +283,6 @@ impl Sema<'_> {
         }
         self.record_def(name.span, name.span, &def);
         self.modules[module].names.insert(name.text.clone(), (def, name.span));
-    }
-
-    /// A function's name, where it is declared.
-    pub(crate) fn function_name(&self, module: usize, item: usize) -> Option<&Name> {
-        let m = self.modules.get(module)?;
-        if let Some(library) = &m.library {
-            return library.name(item);
-        }
-        match &m.file.items.get(item)?.kind {
-            ItemKind::Fn(f) => Some(&f.name),
-            _ => None,
-        }
     }
 
     /// Reports that `name` is already bound at `first`.
