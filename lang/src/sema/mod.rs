@@ -16,19 +16,18 @@ mod rollouts;
 mod statements;
 pub(crate) mod task;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use crate::diag::{Code, Diagnostic, Level};
 use crate::expression::IndexedAxis;
 use crate::facts::Facts;
 use crate::graph::{
-    AxisId, Dag, DataId, Elem, ExprRef, Forward, Graph, ModelId, Node, RolloutId, RowOrder, Schedule, Scope, Type,
-    ValueId,
+    AxisId, Dag, DataId, Elem, ExprRef, Forward, Graph, ModelId, RolloutId, RowOrder, Schedule, Scope, Type, ValueId,
 };
 use crate::overrides::Override;
 use crate::source::{FileId, Sources, Span};
 
-pub(crate) use draft::{finish, loss_terms, unscored};
+pub(crate) use draft::{Draft, finish, loss_terms, unscored};
 pub(crate) use names::imports::Def;
 pub(crate) use names::modules::Modules;
 pub(crate) use names::scope::{Env, LocalKind};
@@ -137,10 +136,8 @@ pub(crate) struct Sema<'a> {
     pub modules: Modules,
     /// The graph so far; its dag is filled at the end.
     pub graph: Graph,
-    /// Nodes so far, every one after those it reads.
-    pub nodes: Vec<Node>,
-    /// Expressions by structural hash, for hash-consing.
-    pub interned: HashMap<u64, Vec<ExprRef>>,
+    /// The nodes so far, and the tables that describe `graph` until it is finished.
+    pub draft: Draft,
     /// The step or evaluation being lowered.
     pub body: Option<Body>,
     /// The `train` block being lowered.
@@ -151,16 +148,6 @@ pub(crate) struct Sema<'a> {
     pub trained: Vec<(ModelId, Span)>,
     /// The states, models and pools whose `next` statement has been lowered, each with the span of its name there.
     pub nexts: Vec<(String, Span)>,
-    /// The condition of each row subset.
-    pub conditions: HashMap<AxisId, ExprRef>,
-    /// The axes that selections have created, by the source axis and a key that identifies the selection.
-    pub derived: HashMap<(AxisId, String), AxisId>,
-    /// Expressions that have a vocabulary axis.
-    pub vocabulary: exprs::vocabulary::Table,
-    /// The provenance of each rollout.
-    pub origins: Vec<Origin>,
-    /// The expression of each column that was read, by the index of its `Load` node and the index of the column.
-    pub columns: HashMap<(usize, usize), ExprRef>,
     /// Functions being inlined, as (module, item) indices.
     pub inline_stack: Vec<(usize, usize)>,
     /// The calls being inlined, outermost first.
@@ -209,18 +196,12 @@ impl<'a> Sema<'a> {
             load,
             modules: Modules::default(),
             graph: empty_graph(name),
-            nodes: vec![],
-            interned: HashMap::new(),
+            draft: Draft::default(),
             body: None,
             train_block: None,
             logged: vec![],
             trained: vec![],
             nexts: vec![],
-            conditions: HashMap::new(),
-            derived: HashMap::new(),
-            vocabulary: exprs::vocabulary::Table::default(),
-            origins: vec![],
-            columns: HashMap::new(),
             inline_stack: vec![],
             call_sites: vec![],
             wrong_head: BTreeSet::new(),

@@ -43,13 +43,15 @@ impl Sema<'_> {
             let known = self.graph.expr(*id);
             known.op == op && known.args == args && known.ty == ty
         };
-        if let Some(known) = self.interned.get(&key).and_then(|candidates| candidates.iter().find(|id| is_equal(id))) {
+        if let Some(known) =
+            self.draft.interned.get(&key).and_then(|candidates| candidates.iter().find(|id| is_equal(id)))
+        {
             return *known;
         }
 
         let id = ExprRef(self.graph.exprs.len() as u32);
         self.graph.exprs.push(Expr { op, args, ty, span });
-        self.interned.entry(key).or_default().push(id);
+        self.draft.interned.entry(key).or_default().push(id);
         self.count_expr(id);
         self.follow_vocabulary(id);
         id

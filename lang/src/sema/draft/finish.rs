@@ -27,7 +27,7 @@ impl Reads {
 impl Sema<'_> {
     /// The finished graph. Must be called only when there are no errors.
     pub(crate) fn finish(mut self) -> (Graph, crate::source::Sources) {
-        let mut nodes = std::mem::take(&mut self.nodes);
+        let mut nodes = std::mem::take(&mut self.draft.nodes);
         let graph = &mut self.graph;
         prefer_trained(&mut nodes);
         assign_tokenizers(&mut nodes, graph);

@@ -15,7 +15,7 @@ impl Sema<'_> {
             return;
         }
 
-        let value = self.vocabulary.axis(*expr).map_or(BoundValue::Expr(*expr), |_| BoundValue::Vocabulary);
+        let value = self.draft.vocabulary.axis(*expr).map_or(BoundValue::Expr(*expr), |_| BoundValue::Vocabulary);
         let block = self.train_block.as_ref().map(|block| block.model);
         self.graph.inspection.bindings.push(Binding { name: name.text.clone(), block, value });
     }

@@ -22,16 +22,16 @@ impl Sema<'_> {
             return;
         }
 
-        let calls = calls_without_effect(&self.graph, &self.nodes);
+        let calls = calls_without_effect(&self.graph, &self.draft.nodes);
         if drops_them && !calls.is_empty() {
             remove_zero_terms(&mut self.graph);
         }
         for call in calls {
-            let metrics = metrics_reading(&self.graph, &self.nodes, call);
+            let metrics = metrics_reading(&self.graph, &self.draft.nodes, call);
             if drops_them {
-                retain_metrics(&mut self.graph, &mut self.nodes, |metric| !metrics.contains(&metric.name));
+                retain_metrics(&mut self.graph, &mut self.draft.nodes, |metric| !metrics.contains(&metric.name));
             } else {
-                self.report(self.hint_at(&self.nodes[call], &metrics));
+                self.report(self.hint_at(&self.draft.nodes[call], &metrics));
             }
         }
     }

@@ -8,3 +8,52 @@ pub(crate) mod loss_terms;
 mod metric_calls;
 pub(super) mod size;
 pub(crate) mod unscored;
+
+use std::collections::HashMap;
+
+use crate::graph::{AxisId, ExprRef, Node, NodeKind, RolloutId, Selection};
+
+use super::exprs::vocabulary;
+use super::{Batch, Origin};
+
+/// The nodes of the graph under construction, and the tables that only lowering needs.
+#[derive(Default)]
+pub(crate) struct Draft {
+    /// Nodes so far, every one after those it reads.
+    pub nodes: Vec<Node>,
+    /// The provenance of each rollout.
+    pub origins: Vec<Origin>,
+    /// Expressions by structural hash, for hash-consing.
+    pub interned: HashMap<u64, Vec<ExprRef>>,
+    /// The condition of each row subset.
+    pub conditions: HashMap<AxisId, ExprRef>,
+    /// The axes that selections have created, by the source axis and a key that identifies the selection.
+    pub derived: HashMap<(AxisId, String), AxisId>,
+    /// The expression of each column that was read, by the index of its `Load` node and the index of the column.
+    pub columns: HashMap<(usize, usize), ExprRef>,
+    /// Expressions that have a vocabulary axis.
+    pub vocabulary: vocabulary::Table,
+}
+
+impl Draft {
+    /// Whether a rollout comes from `latest`, directly or through selections.
+    pub(crate) fn is_latest(&self, r: RolloutId) -> bool {
+        match self.nodes[self.origins[r.0 as usize].node].kind {
+            NodeKind::Select { from, by, .. } => matches!(by, Selection::Latest(_)) || self.is_latest(from),
+            _ => false,
+        }
+    }
+
+    /// The rollout that `steps` was split from.
+    pub(crate) fn split_source(&self, steps: RolloutId) -> Option<RolloutId> {
+        match self.nodes[self.origins[steps.0 as usize].node].kind {
+            NodeKind::Select { from, by: Selection::Steps { .. }, .. } => Some(from),
+            _ => None,
+        }
+    }
+
+    /// Whether a node was added after the batch's `Load`. On the `step` line, that means a call such as a reward.
+    pub(crate) fn has_nodes_after_load(&self, batch: Batch) -> bool {
+        self.nodes.len() > batch.load + 1
+    }
+}

@@ -40,7 +40,7 @@ impl Sema<'_> {
     pub(crate) fn count_binding(&mut self, value: ExprRef, definition: ExprRef, span: Span) {
         self.size.chains[value.0 as usize] = self.size.chains[definition.0 as usize];
 
-        if self.nodes.len() > MAX_NODES {
+        if self.draft.nodes.len() > MAX_NODES {
             let message = format!("the program has more than {MAX_NODES} bindings and calls");
             self.too_large(span, message, "put values of one kind along an axis, and compute them in one binding");
         }

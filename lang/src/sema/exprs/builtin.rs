@@ -201,7 +201,7 @@ impl Sema<'_> {
         let mut axes = self.sorted_axes(axes);
 
         // The vocabulary axis is reduced first, by an operation of its own.
-        let x = match self.vocabulary.axis(x) {
+        let x = match self.draft.vocabulary.axis(x) {
             Some(vocabulary) if axes_arg.is_none() || axes.contains(&vocabulary) => {
                 axes.retain(|a| *a != vocabulary);
                 self.over_vocabulary(op, x, elem, span)?

@@ -165,7 +165,11 @@ impl Sema<'_> {
         let produces_value = |forward: &Forward| forward.outputs.contains(&(ForwardOutput::Value, value));
         let in_train_block = self.train_block.as_ref().is_some_and(|block| block.forwards.iter().any(produces_value));
         in_train_block
-            || self.nodes.iter().any(|node| matches!(&node.kind, NodeKind::Forward(forward) if produces_value(forward)))
+            || self
+                .draft
+                .nodes
+                .iter()
+                .any(|node| matches!(&node.kind, NodeKind::Forward(forward) if produces_value(forward)))
     }
 
     /// Resolves a member of a critic's values; the only one is `.end`.

@@ -53,7 +53,7 @@ impl Sema<'_> {
             (_, Elem::Float | Elem::Int | Elem::Bool | Elem::Text) => KeyMatch::Equal,
             _ => return self.wrong_type("`by:`", "a number, a boolean or text", key, key_at),
         };
-        if self.has_gradient(x) || [x, key].iter().any(|e| self.vocabulary.axis(*e).is_some()) {
+        if self.has_gradient(x) || [x, key].iter().any(|e| self.draft.vocabulary.axis(*e).is_some()) {
             let error = Diagnostic::error(
                 Code::Misplaced,
                 at,

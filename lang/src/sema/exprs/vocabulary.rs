@@ -54,7 +54,7 @@ impl Sema<'_> {
         }
 
         // The first call with this axis chooses the top-k tokens for all later ones.
-        let top_k_source = *self.vocabulary.top_k_sources.entry(axis).or_insert(full_distribution);
+        let top_k_source = *self.draft.vocabulary.top_k_sources.entry(axis).or_insert(full_distribution);
         let axes =
             self.join_axes(&mut [(full_distribution, span), (top_k_source, self.graph.expr(top_k_source).span)], span)?;
         Some(Val::Expr(self.emit(
@@ -75,7 +75,7 @@ impl Sema<'_> {
             return self.fail(error.help("use `sum`, `mean`, `min` or `max`"));
         }
         Some(self.emit(
-            Op::OverVocabulary(op, self.vocabulary.axis(x)?),
+            Op::OverVocabulary(op, self.draft.vocabulary.axis(x)?),
             vec![x],
             Type { elem, ..self.ty(x).clone() },
             span,
@@ -85,7 +85,7 @@ impl Sema<'_> {
     /// Records whether a new expression has a vocabulary axis, and reports one that would materialise it.
     pub(crate) fn follow_vocabulary(&mut self, id: ExprRef) {
         let expr = self.graph.expr(id);
-        let mut operand_axes = expr.args.iter().filter_map(|arg| self.vocabulary.axis(*arg));
+        let mut operand_axes = expr.args.iter().filter_map(|arg| self.draft.vocabulary.axis(*arg));
         let axis = match (&expr.op, operand_axes.next()) {
             (Op::Vocabulary(axis), _) => *axis,
             (Op::OverVocabulary(..), _) | (_, None) => return,
@@ -112,18 +112,18 @@ impl Sema<'_> {
             );
             return self.report(error.help(format!("reduce over it first, as in `sum(exp(p) * (p - q), {name})`")));
         }
-        self.vocabulary.axes.insert(id, axis);
+        self.draft.vocabulary.axes.insert(id, axis);
     }
 
     /// Narrows an expression with a vocabulary axis to a row subset, by narrowing its operands.
     pub(crate) fn narrow_operands(&mut self, x: ExprRef, subset: AxisId, ty: Type) -> ExprRef {
-        if let Some(known) = self.vocabulary.narrowed.get(&(x, subset)) {
+        if let Some(known) = self.draft.vocabulary.narrowed.get(&(x, subset)) {
             return *known;
         }
         let expr = self.graph.expr(x).clone();
         let args = expr.args.iter().map(|arg| self.narrow_to(*arg, subset)).collect();
         let narrowed = self.emit(expr.op, args, ty, expr.span);
-        self.vocabulary.narrowed.insert((x, subset), narrowed);
+        self.draft.vocabulary.narrowed.insert((x, subset), narrowed);
         narrowed
     }
 

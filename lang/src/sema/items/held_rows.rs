@@ -25,7 +25,7 @@ impl Sema<'_> {
     pub(crate) fn repeat_evaluated_rows(&mut self) -> Option<NonZeroUsize> {
         let body = self.body.as_ref()?;
         let rows = body.batches.first()?.rows;
-        let mut kinds = self.nodes.iter().filter(|node| node.scope == body.scope).map(|node| &node.kind);
+        let mut kinds = self.draft.nodes.iter().filter(|node| node.scope == body.scope).map(|node| &node.kind);
         let samples =
             kinds.any(|kind| matches!(kind, NodeKind::Generate { sampling, .. } if sampling.temperature > 0.0));
         let mut modules = self.task.iter().map(|task| task.module).chain([PROGRAM]);

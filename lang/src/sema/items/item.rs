@@ -199,7 +199,7 @@ impl Sema<'_> {
                     Diagnostic::warning(Code::UnusedBinding, span, format!("`{name}` is never used"))
                         .help("remove it, or begin its name with `_` to keep it"),
                 );
-            } else if !self.nodes.iter().any(updates_state) {
+            } else if !self.draft.nodes.iter().any(updates_state) {
                 self.report(
                     Diagnostic::warning(Code::UnchangingState, span, format!("`{name}` never changes"))
                         .help(format!("`next {name} = …` in `step` changes it; a constant is a `param`")),

@@ -168,7 +168,7 @@ impl Sema<'_> {
         }
 
         let kind = NodeKind::Append(Append { data, axes, condition, values, rollouts });
-        self.nodes.push(Node { name: format!("next {}", pool.name), scope: Scope::Step, kind, span });
+        self.draft.nodes.push(Node { name: format!("next {}", pool.name), scope: Scope::Step, kind, span });
         Some(())
     }
 
@@ -181,7 +181,7 @@ impl Sema<'_> {
                 NodeKind::Latest { of, .. } | NodeKind::Select { by: Selection::Latest(of), .. } => of.data == id,
                 _ => false,
             };
-            if !self.nodes.iter().any(reads_pool) {
+            if !self.draft.nodes.iter().any(reads_pool) {
                 self.report(
                     Diagnostic::warning(Code::UnusedBinding, pool.span, format!("`{name}` is never used"))
                         .help(format!("add `{name}[R: 4]` to the `step` line")),
@@ -350,7 +350,7 @@ impl Sema<'_> {
         }
 
         let Some(extra_axis) =
-            self.ty(x).axes.iter().copied().chain(self.vocabulary.axis(x)).find(|a| !axes.contains(a))
+            self.ty(x).axes.iter().copied().chain(self.draft.vocabulary.axis(x)).find(|a| !axes.contains(a))
         else {
             return Some(x);
         };

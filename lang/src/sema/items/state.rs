@@ -221,7 +221,7 @@ impl Sema<'_> {
             _ => self.check_scalar(x, value.span, &format!("`next {}`", name.text))?,
         }
 
-        self.nodes.push(Node {
+        self.draft.nodes.push(Node {
             name: format!("next {}", name.text),
             scope: Scope::Step,
             kind: NodeKind::Next { state: id, expr: x },
@@ -273,7 +273,7 @@ impl Sema<'_> {
 
         self.used.insert(UsedItem::Model(model.0 as usize));
         self.used.insert(UsedItem::Model(toward.0 as usize));
-        self.nodes.push(Node {
+        self.draft.nodes.push(Node {
             name: format!("next {}", name.text),
             scope: Scope::Step,
             kind: NodeKind::EmaUpdate { model, toward, rate },

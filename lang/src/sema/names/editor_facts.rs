@@ -85,8 +85,11 @@ impl Sema<'_> {
             data: self.graph.data.clone(),
             rewards: self.graph.rewards.clone(),
             rollouts: self.graph.rollouts.clone(),
-            agents: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.has_agent(*r)).collect(),
-            episodes: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.has_environment(*r)).collect(),
+            agents: (0..self.draft.origins.len() as u32).map(RolloutId).filter(|r| self.has_agent(*r)).collect(),
+            episodes: (0..self.draft.origins.len() as u32)
+                .map(RolloutId)
+                .filter(|r| self.has_environment(*r))
+                .collect(),
             ..std::mem::take(&mut self.facts)
         }
     }

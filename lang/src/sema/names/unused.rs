@@ -37,7 +37,7 @@ impl Sema<'_> {
         let Op::Value(value) = self.graph.expr(*e).op else {
             return None;
         };
-        let mut passes = self.nodes.iter().flat_map(|n| n.kind.forwards());
+        let mut passes = self.draft.nodes.iter().flat_map(|n| n.kind.forwards());
         let pass = passes.find(|f| f.outputs.contains(&(ForwardOutput::Logp, value)))?;
 
         // After an error elsewhere, the model or the rollout may be missing.

@@ -45,7 +45,7 @@ impl Sema<'_> {
             let (source, origin) = self.pooled_origin(pool_column, span, env)?;
             let group = self.group_binder(callee, axes, env)?;
             let (rollout, _) = self.rollout(name, callee, axes, group, env, &[rows])?;
-            self.origins.push(Origin { node: self.nodes.len(), ..origin });
+            self.draft.origins.push(Origin { node: self.draft.nodes.len(), ..origin });
             let from = source.unwrap_or(rollout);
             let kind = NodeKind::Select { from, by: Selection::Latest(pool_column), rollout, members: vec![] };
             (kind, Val::Rollout(rollout))
@@ -72,7 +72,7 @@ impl Sema<'_> {
             )
         };
 
-        self.nodes.push(Node { name: name.text.clone(), scope: Scope::Step, kind, span });
+        self.draft.nodes.push(Node { name: name.text.clone(), scope: Scope::Step, kind, span });
         self.record_val(member_span, Some(column.span), &val);
         Some(val)
     }
@@ -85,14 +85,14 @@ impl Sema<'_> {
         axes: &[AxisId],
         at: Span,
     ) -> Option<()> {
-        for index in 0..self.nodes.len() {
-            if let NodeKind::Select { from, by: Selection::Latest(of), rollout, .. } = self.nodes[index].kind
+        for index in 0..self.draft.nodes.len() {
+            if let NodeKind::Select { from, by: Selection::Latest(of), rollout, .. } = self.draft.nodes[index].kind
                 && of == column
             {
                 if let Some(diagnostic) = self.source_mismatch(rollout, from, source, axes) {
                     return self.fail(diagnostic.label(at, "appended here"));
                 }
-                if let NodeKind::Select { from, .. } = &mut self.nodes[index].kind {
+                if let NodeKind::Select { from, .. } = &mut self.draft.nodes[index].kind {
                     *from = source;
                 }
             }
@@ -102,7 +102,7 @@ impl Sema<'_> {
 
     /// E025 if a rollout that is used as a prompt comes from `latest`: a row without an entry has no prompt to continue.
     pub(super) fn refuse_latest_as_prompt(&mut self, r: RolloutId, span: Span) {
-        if self.is_latest(r) {
+        if self.draft.is_latest(r) {
             let name = &self.graph.rollout(r).name;
             let error = Diagnostic::error(
                 Code::Misplaced,
@@ -110,13 +110,6 @@ impl Sema<'_> {
                 format!("`{name}` cannot be a prompt, since some rows have no entry"),
             );
             self.report(error.help(format!("use `{name}.text` in a prompt, or `prefix: {name}`")));
-        }
-    }
-
-    fn is_latest(&self, r: RolloutId) -> bool {
-        match self.nodes[self.origins[r.0 as usize].node].kind {
-            NodeKind::Select { from, by, .. } => matches!(by, Selection::Latest(_)) || self.is_latest(from),
-            _ => false,
         }
     }
 
@@ -130,13 +123,14 @@ impl Sema<'_> {
         axes: &[AxisId],
     ) -> Option<Diagnostic> {
         let [recalled, stored] = [read, source].map(|id| self.graph.rollout(id));
-        let [recalled_origin, stored_origin] = [read, source].map(|id| &self.origins[id.0 as usize]);
-        let span = self.nodes[recalled_origin.node].span;
+        let [recalled_origin, stored_origin] = [read, source].map(|id| &self.draft.origins[id.0 as usize]);
+        let span = self.draft.nodes[recalled_origin.node].span;
 
         let has_same_sampling = recalled_origin.temperature == stored_origin.temperature
             && recalled_origin.truncation == stored_origin.truncation;
         let is_read_above_source = assumed == read;
-        if is_read_above_source && (!has_same_sampling || self.has_environment(source) || self.is_latest(source)) {
+        if is_read_above_source && (!has_same_sampling || self.has_environment(source) || self.draft.is_latest(source))
+        {
             let error = Diagnostic::error(
                 Code::Misplaced,
                 span,
@@ -204,7 +198,7 @@ impl Sema<'_> {
             return self.fail(error.help("bind a rollout to a name, and pass that name to `append`"));
         };
         if let Some(Val::Rollout(r)) = env.find(&source).map(|local| &local.val) {
-            return Some((Some(*r), Origin { ..self.origins[r.0 as usize] }));
+            return Some((Some(*r), Origin { ..self.draft.origins[r.0 as usize] }));
         }
 
         // The `generate` is further down and not yet lowered, so its temperature is read from the syntax tree.

@@ -46,7 +46,7 @@ impl Sema<'_> {
                 return self.fail(error.guess(format!("use `{similar}`"), vec![(span, similar.to_string())]));
             }
 
-            let members = match (self.has_environment(id), self.split_source(id)) {
+            let members = match (self.has_environment(id), self.draft.split_source(id)) {
                 (true, Some(_)) => "`observation`, `reward`, `step`, `logp` and `finished`",
                 (true, None) => {
                     "`logp`, `age`, `finished`, `failed`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"
@@ -61,11 +61,11 @@ impl Sema<'_> {
 
         let rollout = self.graph.rollout(id).name.clone();
         let (message, help) = match member {
-            Member::Before | Member::Step if self.split_source(id).is_none() => (
+            Member::Before | Member::Step if self.draft.split_source(id).is_none() => (
                 format!("`{rollout}` is not made of steps, so it has no `{name}`"),
                 format!("divide it into steps first: `steps = split({rollout}, \"\\n\")[S: ..8]`"),
             ),
-            Member::Observation if self.split_source(id).is_none() || !self.has_environment(id) => (
+            Member::Observation if self.draft.split_source(id).is_none() || !self.has_environment(id) => (
                 format!("`{rollout}` is not made of turns, so it has no `observation`"),
                 "split episodes first: `turns = split(play)[S: ..8]`".into(),
             ),
@@ -81,11 +81,11 @@ impl Sema<'_> {
                 format!("the responses of `{rollout}` are messages of the data, so it has no `{name}`"),
                 format!("`{rollout}.text` is their content"),
             ),
-            Member::Logp if self.origins[id.0 as usize].temperature.is_none() => (
+            Member::Logp if self.draft.origins[id.0 as usize].temperature.is_none() => (
                 format!("`{rollout}` was not sampled, so it has no `logp`"),
                 format!("`logp(m, {rollout})` scores it with a model"),
             ),
-            Member::Age | Member::Given if self.origins[id.0 as usize].temperature.is_none() => (
+            Member::Age | Member::Given if self.draft.origins[id.0 as usize].temperature.is_none() => (
                 format!("`{rollout}` was not sampled, so it has no `{name}`"),
                 "only the tokens of `generate` have one".into(),
             ),
@@ -138,11 +138,11 @@ impl Sema<'_> {
     }
 
     fn answer_of_value(&mut self, value: ValueId, span: Span) -> Option<ExprRef> {
-        match &self.nodes.iter().find(|node| node.kind.values().contains(&value))?.kind {
+        match &self.draft.nodes.iter().find(|node| node.kind.values().contains(&value))?.kind {
             NodeKind::Map { expr, .. } => self.without_reasoning(*expr),
             kind if kind.members().contains(&(Member::Text, value)) => {
                 let sampled =
-                    kind.rollout().filter(|rollout| self.origins[rollout.0 as usize].temperature.is_some())?;
+                    kind.rollout().filter(|rollout| self.draft.origins[rollout.0 as usize].temperature.is_some())?;
                 self.member(sampled, "answer", span)
             }
             _ => None,
@@ -166,7 +166,7 @@ impl Sema<'_> {
     }
 
     pub(crate) fn environment_of(&self, rollout: RolloutId) -> Option<&Reward> {
-        match &self.nodes[self.origins[rollout.0 as usize].node].kind {
+        match &self.draft.nodes[self.draft.origins[rollout.0 as usize].node].kind {
             NodeKind::Generate { with, .. } => Some(&self.graph.rewards[with.as_ref()?.env.0 as usize]),
             // A `latest` points at itself until its source is known.
             NodeKind::Select { from, .. } if *from != rollout => self.environment_of(*from),
@@ -176,17 +176,17 @@ impl Sema<'_> {
 
     /// Whether the responses are messages of the data.
     fn has_message_responses(&self, rollout: RolloutId) -> bool {
-        let node = &self.nodes[self.origins[rollout.0 as usize].node];
+        let node = &self.draft.nodes[self.draft.origins[rollout.0 as usize].node];
         matches!(&node.kind, NodeKind::Answer { text, .. } if self.elem(*text) == Elem::Chat)
     }
 
     /// The value of a member, which is added to the outputs of the rollout's node on first use.
     fn member_value(&mut self, id: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
         // `.step` has an element per token of the unsplit responses.
-        let unsplit = if member == Member::Step { self.split_source(id) } else { None };
+        let unsplit = if member == Member::Step { self.draft.split_source(id) } else { None };
         let rollout = self.graph.rollout(unsplit.unwrap_or(id));
         // A turn has one role, but a whole episode has a role per token.
-        let is_role_of_episode = member == Member::Role && self.split_source(id).is_none();
+        let is_role_of_episode = member == Member::Role && self.draft.split_source(id).is_none();
         let per_token = is_role_of_episode
             || matches!(
                 member,
@@ -204,15 +204,15 @@ impl Sema<'_> {
         }
         let ty = Type { elem, axes };
 
-        let node = self.origins[id.0 as usize].node;
-        if let Some(&(_, value)) = self.nodes[node].kind.members().iter().find(|(m, _)| *m == member) {
+        let node = self.draft.origins[id.0 as usize].node;
+        if let Some(&(_, value)) = self.draft.nodes[node].kind.members().iter().find(|(m, _)| *m == member) {
             return self.emit(Op::Value(value), vec![], ty, span);
         }
 
-        let value = self.value(name, ty.clone(), self.nodes[node].span);
+        let value = self.value(name, ty.clone(), self.draft.nodes[node].span);
         if let NodeKind::Generate { members, .. }
         | NodeKind::Answer { members, .. }
-        | NodeKind::Select { members, .. } = &mut self.nodes[node].kind
+        | NodeKind::Select { members, .. } = &mut self.draft.nodes[node].kind
         {
             members.push((member, value));
         }

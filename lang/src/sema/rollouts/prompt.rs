@@ -167,7 +167,7 @@ impl Sema<'_> {
             );
 
             let Op::Value(value) = expr.op else { continue };
-            match self.nodes.iter().map(|node| &node.kind).find(|kind| kind.values().contains(&value)) {
+            match self.draft.nodes.iter().map(|node| &node.kind).find(|kind| kind.values().contains(&value)) {
                 Some(NodeKind::Map { expr, .. }) => pending.push(*expr),
                 Some(kind) if kind.rollout().is_some() => return true,
                 _ => {}

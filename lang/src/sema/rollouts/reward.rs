@@ -83,7 +83,7 @@ impl Sema<'_> {
         let ty = Type { elem: self.graph.rewards[id.0 as usize].result, axes };
         let (node_name, at) = name.map_or((&callee.text, span), |n| (&n.text, n.span));
         let value = self.value(node_name, ty.clone(), at);
-        self.nodes.push(Node {
+        self.draft.nodes.push(Node {
             name: node_name.clone(),
             scope,
             kind: NodeKind::Reward { reward: id, args, condition, value },
@@ -95,7 +95,8 @@ impl Sema<'_> {
     /// Renames the newest node to `name`, if it is the reward call that produced `val` and still has the reward's own
     /// name. Plans and timings show the node's name.
     pub(crate) fn name_reward_call(&mut self, val: &Val, name: &str) {
-        if let Some(Node { name: node_name, kind: NodeKind::Reward { reward, value, .. }, .. }) = self.nodes.last_mut()
+        if let Some(Node { name: node_name, kind: NodeKind::Reward { reward, value, .. }, .. }) =
+            self.draft.nodes.last_mut()
             && matches!(val, Val::Expr(result) if self.graph.expr(*result).op == Op::Value(*value))
             && *node_name == self.graph.rewards[reward.0 as usize].name
         {

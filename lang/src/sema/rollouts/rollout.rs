@@ -154,12 +154,12 @@ impl Sema<'_> {
         }
 
         let (rollout, max_tokens) = self.rollout(name, callee, axes, group, env, &prompt_axes)?;
-        self.origins.push(Origin {
-            node: self.nodes.len(),
+        self.draft.origins.push(Origin {
+            node: self.draft.nodes.len(),
             temperature: Some(temperature),
             truncation: sampling.scored_truncation(),
         });
-        self.nodes.push(Node {
+        self.draft.nodes.push(Node {
             name: name.text.clone(),
             scope,
             kind: NodeKind::Generate {
@@ -317,8 +317,8 @@ impl Sema<'_> {
             return self.bad_response_axis(callee, axes);
         }
         let (rollout, _) = self.rollout(name, callee, axes, None, env, &prompt_axes)?;
-        self.origins.push(Origin { node: self.nodes.len(), temperature: None, truncation: None });
-        self.nodes.push(Node {
+        self.draft.origins.push(Origin { node: self.draft.nodes.len(), temperature: None, truncation: None });
+        self.draft.nodes.push(Node {
             name: name.text.clone(),
             scope,
             kind: NodeKind::Answer {

@@ -356,7 +356,7 @@ impl Sema<'_> {
         }
 
         let selection = Selection::Prompt { prompt, chat, model };
-        let existing = self.nodes.iter().find(
+        let existing = self.draft.nodes.iter().find(
             |node| matches!(node.kind, NodeKind::Select { from: input, by, .. } if (input, by) == (from, selection)),
         );
         if let Some(node) = existing {
@@ -376,8 +376,8 @@ impl Sema<'_> {
         span: Span,
     ) -> RolloutId {
         let rollout = RolloutId(self.graph.rollouts.len() as u32);
-        self.origins.push(Origin { node: self.nodes.len(), ..self.origins[from.0 as usize] });
-        self.nodes.push(Node {
+        self.draft.origins.push(Origin { node: self.draft.nodes.len(), ..self.draft.origins[from.0 as usize] });
+        self.draft.nodes.push(Node {
             name: declaration.name.clone(),
             scope,
             kind: NodeKind::Select { from, by, rollout, members: vec![] },

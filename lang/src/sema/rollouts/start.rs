@@ -107,7 +107,7 @@ impl Sema<'_> {
                 let text = self.prompt_text(prompt, expr.span);
                 self.per_response(text, "prefix", expr.span).map(Prefix::Text)
             }
-            Val::Rollout(rollout) if !self.has_environment(rollout) && self.split_source(rollout).is_none() => {
+            Val::Rollout(rollout) if !self.has_environment(rollout) && self.draft.split_source(rollout).is_none() => {
                 Some(self.rollout_prefix(rollout))
             }
             _ => {
@@ -127,7 +127,7 @@ impl Sema<'_> {
     /// prefix refers to that text and its token limit directly.
     fn rollout_prefix(&self, rollout: RolloutId) -> Prefix {
         let declared = self.graph.rollout(rollout);
-        match (&self.nodes[self.origins[rollout.0 as usize].node].kind, self.graph.most(declared.tokens)) {
+        match (&self.draft.nodes[self.draft.origins[rollout.0 as usize].node].kind, self.graph.most(declared.tokens)) {
             (&NodeKind::Answer { text, end: None, .. }, Some(limit))
                 if self.elem(text) == Elem::Text && self.ty(text).axes == declared.axes() =>
             {

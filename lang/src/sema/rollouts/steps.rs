@@ -11,7 +11,7 @@
 
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection, Type};
+use crate::graph::{AxisId, AxisSize, Binary, Const, Elem, ExprRef, Op, Rollout, RolloutId, Selection, Type};
 use crate::sema::exprs::args::{MAX_GROUP, label, optional, required};
 use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::Span;
@@ -119,14 +119,6 @@ impl Sema<'_> {
             Some(Const::Text(text)) if text.is_empty() => self.bad_option(expr, "separator", "one character or more"),
             Some(Const::Text(_)) => Some(x),
             _ => self.bad_option(expr, "separator", "a constant text, or above `train` a boolean per token"),
-        }
-    }
-
-    /// The rollout that `steps` was split from.
-    pub(crate) fn split_source(&self, steps: RolloutId) -> Option<RolloutId> {
-        match self.nodes[self.origins[steps.0 as usize].node].kind {
-            NodeKind::Select { from, by: Selection::Steps { .. }, .. } => Some(from),
-            _ => None,
         }
     }
 

@@ -160,7 +160,7 @@ impl Sema<'_> {
     /// The forward pass whose `value(…)` output is `values`, in the current `train` block or among the nodes.
     fn critic_pass(&mut self, values: ValueId) -> Option<&mut Forward> {
         let in_block = self.train_block.iter_mut().flat_map(|block| &mut block.forwards);
-        let in_nodes = self.nodes.iter_mut().filter_map(|node| match &mut node.kind {
+        let in_nodes = self.draft.nodes.iter_mut().filter_map(|node| match &mut node.kind {
             NodeKind::Forward(forward) => Some(forward),
             _ => None,
         });
@@ -211,7 +211,7 @@ impl Sema<'_> {
             None => rollout,
         };
 
-        let sampling_temperature = self.origins[rollout.0 as usize].temperature;
+        let sampling_temperature = self.draft.origins[rollout.0 as usize].temperature;
         let temperature = match temperature_arg {
             Some(expr) => self.real(expr, env, "temperature", (1e-6, 100.0))?,
             None if !uses_lm_head => 1.0,
@@ -228,7 +228,7 @@ impl Sema<'_> {
             rollout,
             outputs: vec![],
             temperature,
-            truncation: if uses_lm_head { self.origins[rollout.0 as usize].truncation } else { None },
+            truncation: if uses_lm_head { self.draft.origins[rollout.0 as usize].truncation } else { None },
             span,
         };
 
@@ -267,7 +267,7 @@ impl Sema<'_> {
                 let pass = Forward { outputs: vec![(output, value)], ..pass };
                 match &mut self.train_block {
                     Some(block) if is_differentiable => block.forwards.push(pass),
-                    _ => self.nodes.push(Node { name: output_name, scope, kind: NodeKind::Forward(pass), span }),
+                    _ => self.draft.nodes.push(Node { name: output_name, scope, kind: NodeKind::Forward(pass), span }),
                 }
             }
         }
@@ -284,7 +284,7 @@ impl Sema<'_> {
         if is_differentiable {
             return self.train_block.as_mut()?.forwards.iter_mut().find(|forward| is_same(forward));
         }
-        self.nodes.iter_mut().find_map(|node| match &mut node.kind {
+        self.draft.nodes.iter_mut().find_map(|node| match &mut node.kind {
             NodeKind::Forward(forward) if node.scope == scope && is_same(forward) => Some(forward),
             _ => None,
         })

@@ -21,7 +21,7 @@ impl Sema<'_> {
         if self.ty(condition).elem != Elem::Bool {
             return self.wrong_type("`assert`", "a boolean", condition, span);
         }
-        if self.vocabulary.axis(condition).is_some() {
+        if self.draft.vocabulary.axis(condition).is_some() {
             let error = Diagnostic::error(Code::NotAScalar, span, "this condition still has the vocabulary axis");
             return self.fail(error.help("reduce it first, as in `max(lp, V) <= 0`"));
         }

@@ -52,7 +52,7 @@ impl Sema<'_> {
         let order = batch.priority.as_ref().and_then(|(word, e)| self.priority(word, e, loaded, env));
         self.body.as_mut()?.batches = all_batches;
 
-        if let NodeKind::Load { filter, priority, .. } = &mut self.nodes[loaded.load].kind {
+        if let NodeKind::Load { filter, priority, .. } = &mut self.draft.nodes[loaded.load].kind {
             *filter = condition;
             *priority = order;
         }
@@ -70,10 +70,10 @@ impl Sema<'_> {
     ) -> Option<Batch> {
         let (name, at) = axis.map_or(("", span), |axis_name| (axis_name.text.as_str(), axis_name.span));
         let rows = self.new_axis(name, size, vec![], at);
-        let batch = Batch { data, rows, load: self.nodes.len() };
+        let batch = Batch { data, rows, load: self.draft.nodes.len() };
         let body = self.body.as_mut()?;
         body.batches.push(batch);
-        self.nodes.push(Node {
+        self.draft.nodes.push(Node {
             name: self.graph.data[data.0 as usize].name.clone(),
             scope: body.scope,
             kind: NodeKind::Load { data, axis: rows, columns: vec![], filter: None, priority: None },
@@ -211,7 +211,7 @@ impl Sema<'_> {
     ) -> Option<ExprRef> {
         let columns = &self.graph.data.get(data.0 as usize)?.columns;
         let index = columns.iter().position(|c| c.name == name)?;
-        if let Some(known) = self.columns.get(&(load, index)) {
+        if let Some(known) = self.draft.columns.get(&(load, index)) {
             return Some(*known);
         }
 
@@ -219,11 +219,11 @@ impl Sema<'_> {
         let span = columns[index].span;
         let ty = Type { elem, axes: [&[rows], axes].concat() };
         let value = self.value(name, ty.clone(), span);
-        if let NodeKind::Load { columns, .. } = &mut self.nodes[load].kind {
+        if let NodeKind::Load { columns, .. } = &mut self.draft.nodes[load].kind {
             columns.push((index, value));
         }
         let expr = self.emit(Op::Value(value), vec![], ty, span);
-        self.columns.insert((load, index), expr);
+        self.draft.columns.insert((load, index), expr);
         Some(expr)
     }
 
@@ -241,7 +241,7 @@ impl Sema<'_> {
                 Op::Reduce { .. } | Op::Keyed { .. } | Op::JoinAlong(_) | Op::Pick(_) | Op::Top { .. } | Op::Index(_)
             )
         });
-        let has_calls = self.has_nodes_after_load(batch);
+        let has_calls = self.draft.has_nodes_after_load(batch);
         if compares_rows || has_calls || self.ty(condition).axes != [batch.rows] {
             let error = Diagnostic::error(
                 Code::Misplaced,
@@ -260,7 +260,7 @@ impl Sema<'_> {
         let x = self.expr(expr, env)?;
         self.check_number(&word.text, x, expr.span)?;
 
-        let has_calls = self.has_nodes_after_load(batch);
+        let has_calls = self.draft.has_nodes_after_load(batch);
         if has_calls || self.ty(x).axes.iter().any(|a| *a != batch.rows) {
             let error = Diagnostic::error(
                 Code::Misplaced,
@@ -270,11 +270,6 @@ impl Sema<'_> {
             return self.fail(error.help("keep rewards in a state per row; `weight` draws at random by itself"));
         }
         Some(if word.text == "by" { Priority::Score(x) } else { Priority::Weight(x) })
-    }
-
-    /// Whether a node was added after the batch's `Load`. On the `step` line, that means a call such as a reward.
-    pub(crate) fn has_nodes_after_load(&self, batch: Batch) -> bool {
-        self.nodes.len() > batch.load + 1
     }
 
     pub(crate) fn is_param(&self, name: &str) -> bool {

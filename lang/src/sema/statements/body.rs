@@ -436,7 +436,9 @@ impl Sema<'_> {
         match val {
             // Inside `train` a binding stays part of the loss expression, and a value over the vocabulary is never
             // stored.
-            Val::Expr(x) if self.train_block.is_none() && self.vocabulary.axis(x).is_none() && self.is_computed(x) => {
+            Val::Expr(x)
+                if self.train_block.is_none() && self.draft.vocabulary.axis(x).is_none() && self.is_computed(x) =>
+            {
                 Some(Val::Expr(self.add_map_node(name, x, value.span)))
             }
             Val::Model(_) | Val::Axis(_) | Val::Axes(_) => self.alias_error(name, val, value.span),
@@ -471,7 +473,7 @@ impl Sema<'_> {
         let ty = self.ty(x).clone();
         let value = self.value(&name.text, ty.clone(), name.span);
         let scope = self.body.as_ref().map_or(Scope::Step, |b| b.scope);
-        self.nodes.push(Node { name: name.text.clone(), scope, kind: NodeKind::Map { expr: x, value }, span });
+        self.draft.nodes.push(Node { name: name.text.clone(), scope, kind: NodeKind::Map { expr: x, value }, span });
         let bound = self.emit(Op::Value(value), vec![], ty, name.span);
         self.count_binding(bound, x, name.span);
         bound

@@ -93,7 +93,7 @@ impl Sema<'_> {
         }
         let axis = self.new_axis(&name.text, AxisSize::Subset(limit), vec![], name.span);
         self.graph.axes[axis.0 as usize].of = Some(parent);
-        self.conditions.insert(axis, condition);
+        self.draft.conditions.insert(axis, condition);
         Some(axis)
     }
 
@@ -107,7 +107,7 @@ impl Sema<'_> {
     /// The condition of a subset, narrowed to that subset, so it has one `true` per selected row. A node reads it to
     /// learn the number of rows. `None` if the axis is not a subset.
     pub(crate) fn subset_condition(&mut self, subset: AxisId) -> Option<ExprRef> {
-        let condition = *self.conditions.get(&subset)?;
+        let condition = *self.draft.conditions.get(&subset)?;
         Some(self.narrow_to(condition, subset))
     }
 
@@ -149,7 +149,7 @@ impl Sema<'_> {
             NodeKind::Reward { value, .. } => is_per_row(&self.graph.value(*value).ty.axes),
             _ => true,
         };
-        if let Some(node) = self.nodes.iter().find(|node| !is_repeatable(node)) {
+        if let Some(node) = self.draft.nodes.iter().find(|node| !is_repeatable(node)) {
             let error = Diagnostic::error(
                 Code::Misplaced,
                 at,
@@ -256,7 +256,7 @@ impl Sema<'_> {
     }
 
     fn restrict(&mut self, x: ExprRef, parent: AxisId, subset: AxisId) -> ExprRef {
-        let Some(condition) = self.conditions.get(&subset).copied() else {
+        let Some(condition) = self.draft.conditions.get(&subset).copied() else {
             return x;
         };
 
@@ -273,7 +273,7 @@ impl Sema<'_> {
         }
         let ty = Type { elem: ty.elem, axes: self.sorted_axes(axes) };
 
-        if self.vocabulary.axis(x).is_some() {
+        if self.draft.vocabulary.axis(x).is_some() {
             return self.narrow_operands(x, subset, ty);
         }
         let span = self.graph.expr(x).span;
@@ -288,7 +288,7 @@ impl Sema<'_> {
     /// combined.
     pub(crate) fn derived_axis(&mut self, source: AxisId, key: &str, by: AxisId, into: Option<AxisId>) -> AxisId {
         let key = (source, key.to_string());
-        if let Some(known) = self.derived.get(&key) {
+        if let Some(known) = self.draft.derived.get(&key) {
             return *known;
         }
 
@@ -297,14 +297,14 @@ impl Sema<'_> {
         let parents = parents.collect();
         let axis = self.new_axis(&old.name, old.size, parents, old.span);
         self.graph.axes[axis.0 as usize].of = Some(source);
-        self.derived.insert(key, axis);
+        self.draft.derived.insert(key, axis);
         axis
     }
 
     /// The axis of `x` that `axis` refers to: `axis` itself, or a selection of it.
     pub(crate) fn axis_in(&self, x: ExprRef, axis: AxisId) -> Option<AxisId> {
         let axes = &self.ty(x).axes;
-        let exact = axes.iter().copied().chain(self.vocabulary.axis(x)).find(|candidate| *candidate == axis);
+        let exact = axes.iter().copied().chain(self.draft.vocabulary.axis(x)).find(|candidate| *candidate == axis);
         exact.or_else(|| axes.iter().copied().find(|candidate| self.same_axis(*candidate, axis)))
     }
 

@@ -106,7 +106,7 @@ impl Sema<'_> {
         }
 
         let condition = over.and_then(|rows| self.subset_condition(rows));
-        self.nodes.push(Node {
+        self.draft.nodes.push(Node {
             name: format!("train {}", name.text),
             scope: Scope::Step,
             kind: NodeKind::Train(Train {

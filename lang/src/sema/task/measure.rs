@@ -67,7 +67,7 @@ impl Sema<'_> {
     fn last_rollout_of_policy(&self) -> Option<RolloutId> {
         let scope = self.body.as_ref()?.scope;
         let policy = self.trained_policy()?;
-        self.nodes.iter().rev().find_map(|node| match node.kind {
+        self.draft.nodes.iter().rev().find_map(|node| match node.kind {
             NodeKind::Generate { model, rollout, .. } if node.scope == scope && model == policy => Some(rollout),
             _ => None,
         })

@@ -134,7 +134,7 @@ impl Sema<'_> {
         let filter = conditions
             .try_fold(first, |combined, next| self.binary(BinaryOp::And, (combined, span), (next, span), span))?;
 
-        if self.has_nodes_after_load(batch) || self.ty(filter).axes != [batch.rows] {
+        if self.draft.has_nodes_after_load(batch) || self.ty(filter).axes != [batch.rows] {
             let message =
                 "rows cannot be chosen by their length, since this task's prompt is not made of its columns alone";
             return self.fail(Diagnostic::error(Code::TaskMismatch, span, message).help("leave out `prompt_limit=`"));

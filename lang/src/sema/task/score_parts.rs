@@ -110,7 +110,7 @@ impl Sema<'_> {
     /// The constant factor with which an episode's reward is a summand of `score`. It is 0 if the score reads the reward
     /// only in other ways, and `None` if not at all.
     fn weight_of_reward(&self, score: ExprRef, rollout: RolloutId) -> Option<f64> {
-        let members = self.nodes.iter().find(|node| node.kind.rollout() == Some(rollout))?.kind.members();
+        let members = self.draft.nodes.iter().find(|node| node.kind.rollout() == Some(rollout))?.kind.members();
         let reward = Op::Value(members.iter().find(|(member, _)| *member == Member::Reward)?.1);
         let constant = |x: ExprRef| if let Op::Number(number) = self.graph.expr(x).op { Some(number) } else { None };
 
@@ -144,7 +144,7 @@ impl Sema<'_> {
 
     /// The expression that a name is bound to, if `x` reads such a name.
     fn bound_expression(&self, x: ExprRef) -> Option<ExprRef> {
-        self.nodes.iter().find_map(|node| match node.kind {
+        self.draft.nodes.iter().find_map(|node| match node.kind {
             NodeKind::Map { expr, value } if self.graph.expr(x).op == Op::Value(value) => Some(expr),
             _ => None,
         })
