@@ -158,12 +158,8 @@ pub(crate) struct Sema<'a> {
     pub inlined: BTreeSet<(usize, usize)>,
     /// The reads of `eval_every=0` by formulas.
     pub open_interval_reads: usize,
-    /// Tree nodes visited.
-    pub visits: usize,
-    /// Counters for the limits on chains of operations and on constant texts.
+    /// Counters for the limits on the program's size.
     pub size: draft::size::Size,
-    /// Current nesting.
-    pub depth: usize,
     /// Params, models, states and rewards in use, for the warnings about unused ones.
     pub used: BTreeSet<UsedItem>,
     /// Params without a usable value.
@@ -207,9 +203,7 @@ impl<'a> Sema<'a> {
             wrong_head: BTreeSet::new(),
             inlined: BTreeSet::new(),
             open_interval_reads: 0,
-            visits: 0,
             size: draft::size::Size::default(),
-            depth: 0,
             used: BTreeSet::new(),
             unset_params: BTreeSet::new(),
             sequences: BTreeSet::new(),

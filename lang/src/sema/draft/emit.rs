@@ -86,14 +86,14 @@ impl Sema<'_> {
 
     /// Counts a visited tree node; false, with one message, when there are too many.
     pub(crate) fn visit(&mut self, span: Span) -> bool {
-        self.visits += 1;
-        if self.visits == MAX_VISITS + 1 {
+        self.size.visits += 1;
+        if self.size.visits == MAX_VISITS + 1 {
             self.report(
                 Diagnostic::error(Code::TooLarge, span, "inlining the functions of this program makes it too large")
                     .help("the size doubles at each level where a function calls another twice; call it once and bind the result"),
             );
         }
-        self.visits <= MAX_VISITS
+        self.size.visits <= MAX_VISITS
     }
 }
 

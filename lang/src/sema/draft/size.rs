@@ -20,6 +20,17 @@ pub(crate) struct Size {
     /// For each expression, the length of the longest chain of operations that ends in it.
     chains: Vec<usize>,
     text_bytes: usize,
+    /// Tree nodes visited.
+    pub visits: usize,
+    /// Current nesting of expressions and function calls.
+    pub depth: usize,
+}
+
+impl Size {
+    /// Whether E015 has ended the lowering of expressions.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.visits > MAX_VISITS
+    }
 }
 
 impl Sema<'_> {
@@ -70,16 +81,11 @@ impl Sema<'_> {
         None
     }
 
-    /// Whether E015 has ended the lowering of expressions.
-    pub(crate) fn is_too_large(&self) -> bool {
-        self.visits > MAX_VISITS
-    }
-
     /// Reports E015 once. It also uses up the budget of visited tree nodes, so that no further expression is lowered.
     fn too_large(&mut self, span: Span, message: String, help: &str) {
-        if !self.is_too_large() {
+        if !self.size.is_too_large() {
             self.report(Diagnostic::error(Code::TooLarge, span, message).help(help));
-            self.visits = MAX_VISITS + 1;
+            self.size.visits = MAX_VISITS + 1;
         }
     }
 }

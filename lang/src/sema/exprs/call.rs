@@ -411,7 +411,7 @@ impl Sema<'_> {
     fn function_body(&mut self, function: &Fn, env: &mut Env) -> Option<Val> {
         for stmt in &function.bindings {
             match &stmt.kind {
-                _ if self.is_too_large() => return None,
+                _ if self.size.is_too_large() => return None,
                 crate::ast::StmtKind::Bind { name, value } => {
                     if let Some(first) = env.find(&name.text).map(|l| l.span) {
                         self.report_duplicate(name, first);

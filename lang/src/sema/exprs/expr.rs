@@ -33,14 +33,14 @@ impl Sema<'_> {
         if !self.visit(expr.span) {
             return None;
         }
-        if self.depth >= MAX_DEPTH {
+        if self.size.depth >= MAX_DEPTH {
             return self.fail(
                 Diagnostic::error(Code::TooLarge, expr.span, "this expression nests too deeply")
                     .help("bind parts of it to names"),
             );
         }
 
-        self.depth += 1;
+        self.size.depth += 1;
         // A name resolves in the file where it is written, even if another file uses it as an option or a default.
         let module = self.modules.module_of(expr.span);
         let val = if module == env.module {
@@ -51,7 +51,7 @@ impl Sema<'_> {
                 &mut Env { columns: env.columns && self.is_task_module(module), ..Env::of(module) },
             )
         };
-        self.depth -= 1;
+        self.size.depth -= 1;
 
         self.record_type(expr, &val);
         val

@@ -71,11 +71,11 @@ impl Sema<'_> {
     }
 
     fn check_expr_names(&mut self, expr: &Expr, env: &mut Env) {
-        if self.depth >= MAX_DEPTH || !self.visit(expr.span) {
+        if self.size.depth >= MAX_DEPTH || !self.visit(expr.span) {
             return;
         }
 
-        self.depth += 1;
+        self.size.depth += 1;
         match &expr.kind {
             ExprKind::Name(name) => {
                 let is_defined = env.find(name).is_some()
@@ -118,6 +118,6 @@ impl Sema<'_> {
             }
             _ => {}
         }
-        self.depth -= 1;
+        self.size.depth -= 1;
     }
 }

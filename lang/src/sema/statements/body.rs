@@ -225,7 +225,7 @@ impl Sema<'_> {
 
         for stmt in body {
             match &stmt.kind {
-                StmtKind::Bind { .. } if self.is_too_large() => env.has_unparsed_names = true,
+                StmtKind::Bind { .. } if self.size.is_too_large() => env.has_unparsed_names = true,
                 StmtKind::Bind { name, value } => self.bind(name, value, env),
                 StmtKind::Log(entries) => {
                     let target = match &mut train {
