@@ -104,6 +104,17 @@ pub(crate) struct TrainBlock {
     pub forwards: Vec<Forward>,
 }
 
+/// The state of function inlining.
+#[derive(Default)]
+pub(crate) struct Inlining {
+    /// Functions being inlined, as (module, item) indices.
+    pub stack: Vec<(usize, usize)>,
+    /// The calls being inlined, outermost first.
+    pub call_sites: Vec<CallSite>,
+    /// Functions that were inlined at least once.
+    pub seen: BTreeSet<(usize, usize)>,
+}
+
 /// A call that is being inlined.
 #[derive(Clone, Debug)]
 pub(crate) struct CallSite {
@@ -148,14 +159,10 @@ pub(crate) struct Sema<'a> {
     pub trained: Vec<(ModelId, Span)>,
     /// The states, models and pools whose `next` statement has been lowered, each with the span of its name there.
     pub nexts: Vec<(String, Span)>,
-    /// Functions being inlined, as (module, item) indices.
-    pub inline_stack: Vec<(usize, usize)>,
-    /// The calls being inlined, outermost first.
-    pub call_sites: Vec<CallSite>,
+    /// The functions being inlined, and their calls.
+    pub inlining: Inlining,
     /// Models already reported as having the wrong head for a verb.
     pub wrong_head: BTreeSet<ModelId>,
-    /// Functions that were inlined at least once.
-    pub inlined: BTreeSet<(usize, usize)>,
     /// The reads of `eval_every=0` by formulas.
     pub open_interval_reads: usize,
     /// Counters for the limits on the program's size.
@@ -198,10 +205,8 @@ impl<'a> Sema<'a> {
             logged: vec![],
             trained: vec![],
             nexts: vec![],
-            inline_stack: vec![],
-            call_sites: vec![],
+            inlining: Inlining::default(),
             wrong_head: BTreeSet::new(),
-            inlined: BTreeSet::new(),
             open_interval_reads: 0,
             size: draft::size::Size::default(),
             used: BTreeSet::new(),
@@ -239,7 +244,7 @@ impl<'a> Sema<'a> {
     /// task, and otherwise the program.
     pub(crate) fn responsible_file(&self, span: Span) -> FileId {
         let is_involved =
-            |task: &FileId| span.file == *task || self.call_sites.iter().any(|site| site.span.file == *task);
+            |task: &FileId| span.file == *task || self.inlining.call_sites.iter().any(|site| site.span.file == *task);
         self.task_file().filter(is_involved).unwrap_or(FileId(0))
     }
 
@@ -265,13 +270,13 @@ impl<'a> Sema<'a> {
         let Some(at) = library_span else {
             return Some(diagnostic);
         };
-        let Some(call) = self.call_sites.iter().find(|s| s.span.file == user_file).map(|s| s.span) else {
+        let Some(call) = self.inlining.call_sites.iter().find(|s| s.span.file == user_file).map(|s| s.span) else {
             return Some(diagnostic);
         };
 
         // While the text at fault is a parameter's name, follow it to the caller's argument.
         let mut target = at;
-        for site in self.call_sites.iter().rev() {
+        for site in self.inlining.call_sites.iter().rev() {
             let word = self.sources.get(target.file).slice(target).to_string();
             match site.args.iter().find(|(name, _)| *name == word) {
                 Some((_, given)) => target = *given,

@@ -33,7 +33,7 @@ impl Sema<'_> {
 
         // Inside an imported function, the span is that of the call in the program.
         let user_file = self.responsible_file(span);
-        let span = match self.call_sites.iter().find(|s| s.span.file == user_file) {
+        let span = match self.inlining.call_sites.iter().find(|s| s.span.file == user_file) {
             Some(site) if span.file != user_file => site.span,
             _ => span,
         };

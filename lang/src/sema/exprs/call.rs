@@ -152,7 +152,7 @@ impl Sema<'_> {
         env: &mut Env,
     ) -> Option<Val> {
         let function = &*self.modules.function(module, item)?;
-        self.inlined.insert((module, item));
+        self.inlining.seen.insert((module, item));
         self.check_no_recursion(module, item, callee)?;
 
         let slots: Vec<_> = function
@@ -178,9 +178,9 @@ impl Sema<'_> {
                 let val = match (given, &param.default) {
                     (Some(expr), _) => self.argument(&param.ty, expr, env, is_axis_pass)?,
                     (None, Some(default)) => {
-                        self.inline_stack.push((module, item));
+                        self.inlining.stack.push((module, item));
                         let val = self.argument(&param.ty, default, &mut callee_env, is_axis_pass);
-                        self.inline_stack.pop();
+                        self.inlining.stack.pop();
                         val?
                     }
                     (None, None) => return None,
@@ -203,24 +203,24 @@ impl Sema<'_> {
             }
         }
 
-        self.inline_stack.push((module, item));
+        self.inlining.stack.push((module, item));
         let given = function.params.iter().zip(&matched);
         let given = given.filter_map(|(param, expr)| Some((param.name.text.clone(), expr.as_ref()?.span)));
         let args = given.collect();
-        self.call_sites.push(CallSite { span, args });
+        self.inlining.call_sites.push(CallSite { span, args });
         let val = self.function_body(function, &mut callee_env);
         let val = val.filter(|val| self.check_result_type(function, val, &axes).is_some());
-        self.call_sites.pop();
-        self.inline_stack.pop();
+        self.inlining.call_sites.pop();
+        self.inlining.stack.pop();
         val
     }
 
     fn check_no_recursion(&mut self, module: usize, item: usize, callee: &Name) -> Option<()> {
-        let Some(start) = self.inline_stack.iter().position(|s| *s == (module, item)) else {
+        let Some(start) = self.inlining.stack.iter().position(|s| *s == (module, item)) else {
             return Some(());
         };
 
-        let mut path: Vec<String> = self.inline_stack[start..]
+        let mut path: Vec<String> = self.inlining.stack[start..]
             .iter()
             .filter_map(|(m, i)| Some(format!("`{}`", self.modules.function_name(*m, *i)?.text)))
             .collect();

@@ -309,7 +309,7 @@ impl Sema<'_> {
 
     /// The current context, as messages name it.
     pub(crate) fn context_name(&self) -> &'static str {
-        if !self.inline_stack.is_empty() {
+        if !self.inlining.stack.is_empty() {
             return "this function";
         }
         if self.train_block.is_some() {

@@ -22,7 +22,7 @@ impl Sema<'_> {
                 );
             }
 
-            if self.inlined.contains(&(PROGRAM, index)) {
+            if self.inlining.seen.contains(&(PROGRAM, index)) {
                 continue;
             }
             self.check_function_names(function, index);
@@ -54,7 +54,7 @@ impl Sema<'_> {
         }
 
         // The stack entry makes messages say "this function".
-        self.inline_stack.push((PROGRAM, item));
+        self.inlining.stack.push((PROGRAM, item));
         for param in &function.params {
             if let Some(default) = &param.default {
                 self.check_expr_names(default, &mut env);
@@ -67,7 +67,7 @@ impl Sema<'_> {
             }
         }
         self.check_expr_names(&function.value, &mut env);
-        self.inline_stack.pop();
+        self.inlining.stack.pop();
     }
 
     fn check_expr_names(&mut self, expr: &Expr, env: &mut Env) {

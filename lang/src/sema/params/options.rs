@@ -119,7 +119,7 @@ impl Sema<'_> {
         let Def::Fn { module, item } = self.modules.item(name, module)? else { return None };
         let function = self.modules.function(module, item).filter(|f| f.params.is_empty() && f.bindings.is_empty())?;
         let ExprKind::Record(fields) = &function.value.kind else { return None };
-        self.inlined.insert((module, item));
+        self.inlining.seen.insert((module, item));
         Some(fields.clone())
     }
 

@@ -81,11 +81,11 @@ impl Sema<'_> {
 
         // Hide the calls that are being inlined, so that an error in the default is not blamed on the function that
         // happens to read the setting first.
-        let callers = (std::mem::take(&mut self.inline_stack), std::mem::take(&mut self.call_sites));
+        let callers = (std::mem::take(&mut self.inlining.stack), std::mem::take(&mut self.inlining.call_sites));
         self.pending_settings.push(name.into());
         let index = self.add_param(&declared, doc);
         self.pending_settings.pop();
-        (self.inline_stack, self.call_sites) = callers;
+        (self.inlining.stack, self.inlining.call_sites) = callers;
 
         // If the command line gives `epochs=` and no `steps=`, then `steps` becomes 0, which lets the epochs set the
         // length.

@@ -37,7 +37,7 @@ impl Sema<'_> {
             return Val::Expr(column);
         }
         let has_function =
-            self.modules.function_of(env.module, name).is_some_and(|function| !self.inline_stack.contains(&function));
+            self.modules.function_of(env.module, name).is_some_and(|function| !self.inlining.stack.contains(&function));
         match self.as_task_value(name, Val::Expr(column)) {
             Val::Prompt(prompt) if has_function && name == "prompt" => {
                 Val::Prompt(Prompt { origin: PromptOrigin::TaskColumn, ..prompt })
