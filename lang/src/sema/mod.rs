@@ -104,6 +104,17 @@ pub(crate) struct TrainBlock {
     pub forwards: Vec<Forward>,
 }
 
+/// The effects of the statements lowered so far, for the checks of their order and of duplicates.
+#[derive(Default)]
+pub(crate) struct Effects {
+    /// Metrics logged so far: whether in an evaluation, the name, and its span.
+    pub logged: Vec<(bool, String, Span)>,
+    /// Models trained so far in the step, and where.
+    pub trained: Vec<(ModelId, Span)>,
+    /// The states, models and pools whose `next` statement has been lowered, each with the span of its name there.
+    pub nexts: Vec<(String, Span)>,
+}
+
 /// The state of function inlining.
 #[derive(Default)]
 pub(crate) struct Inlining {
@@ -153,12 +164,8 @@ pub(crate) struct Sema<'a> {
     pub body: Option<Body>,
     /// The `train` block being lowered.
     pub train_block: Option<TrainBlock>,
-    /// Metrics logged so far: whether in an evaluation, the name, and its span.
-    pub logged: Vec<(bool, String, Span)>,
-    /// Models trained so far in the step, and where.
-    pub trained: Vec<(ModelId, Span)>,
-    /// The states, models and pools whose `next` statement has been lowered, each with the span of its name there.
-    pub nexts: Vec<(String, Span)>,
+    /// What the statements so far have logged, trained and updated.
+    pub effects: Effects,
     /// The functions being inlined, and their calls.
     pub inlining: Inlining,
     /// Models already reported as having the wrong head for a verb.
@@ -202,9 +209,7 @@ impl<'a> Sema<'a> {
             draft: Draft::default(),
             body: None,
             train_block: None,
-            logged: vec![],
-            trained: vec![],
-            nexts: vec![],
+            effects: Effects::default(),
             inlining: Inlining::default(),
             wrong_head: BTreeSet::new(),
             open_interval_reads: 0,

@@ -186,7 +186,7 @@ impl Sema<'_> {
                     Diagnostic::warning(Code::UnusedBinding, pool.span, format!("`{name}` is never used"))
                         .help(format!("add `{name}[R: 4]` to the `step` line")),
                 );
-            } else if !self.nexts.iter().any(|(updated, _)| updated == name) {
+            } else if !self.effects.nexts.iter().any(|(updated, _)| updated == name) {
                 self.report(
                     Diagnostic::warning(Code::UnchangingState, pool.span, format!("`{name}` stays empty"))
                         .help(append_example(&pool)),

@@ -124,7 +124,7 @@ impl Sema<'_> {
             );
             return;
         }
-        if let Some((_, first)) = self.nexts.iter().find(|(n, _)| *n == name.text) {
+        if let Some((_, first)) = self.effects.nexts.iter().find(|(n, _)| *n == name.text) {
             let first = *first;
             let line = self.line(first);
             self.report(
@@ -138,7 +138,7 @@ impl Sema<'_> {
             );
             return;
         }
-        self.nexts.push((name.text.clone(), name.span));
+        self.effects.nexts.push((name.text.clone(), name.span));
 
         let item = self.modules.item_at(&name.text, PROGRAM);
         if let Some((def, at)) = &item {
@@ -154,7 +154,7 @@ impl Sema<'_> {
         };
         if result.is_none() {
             // A failed `next` does not count towards the duplicate check.
-            self.nexts.retain(|(n, _)| *n != name.text);
+            self.effects.nexts.retain(|(n, _)| *n != name.text);
         }
     }
 

@@ -181,7 +181,7 @@ impl Sema<'_> {
             return self.fail(error);
         };
 
-        if self.nexts.iter().any(|(updated, _)| updated == pool) {
+        if self.effects.nexts.iter().any(|(updated, _)| updated == pool) {
             let diagnostic =
                 Diagnostic::error(Code::Misplaced, expr.span, format!("`latest` comes after `next {pool}`"));
             return self.fail(diagnostic.help("move it above; it reads the entries of earlier iterations"));

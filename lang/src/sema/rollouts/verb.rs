@@ -47,7 +47,7 @@ impl Sema<'_> {
     /// E023: a model cannot be read after its `train` in the same step.
     fn check_not_after_training(&mut self, model: ModelId, span: Span) -> Option<()> {
         let in_step = self.body.as_ref().is_some_and(|b| b.scope == Scope::Step);
-        let Some((_, first)) = self.trained.iter().find(|(trained, _)| *trained == model) else {
+        let Some((_, first)) = self.effects.trained.iter().find(|(trained, _)| *trained == model) else {
             return Some(());
         };
         if !in_step {

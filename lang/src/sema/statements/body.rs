@@ -275,7 +275,7 @@ impl Sema<'_> {
 
     fn metric(&mut self, name: &Name, value: &Expr, env: &mut Env, metrics: &mut Vec<Metric>) {
         let is_eval = matches!(self.body.as_ref().map(|b| b.scope), Some(Scope::Eval(_)));
-        let first = self.logged.iter().find(|(in_eval, logged, _)| *in_eval == is_eval && *logged == name.text);
+        let first = self.effects.logged.iter().find(|(in_eval, logged, _)| *in_eval == is_eval && *logged == name.text);
         if let Some((_, _, first)) = first {
             let first = *first;
             let line = self.line(first);
@@ -295,7 +295,7 @@ impl Sema<'_> {
             return;
         }
 
-        self.logged.push((is_eval, name.text.clone(), name.span));
+        self.effects.logged.push((is_eval, name.text.clone(), name.span));
         let expr = self.scalar(value, env, &format!("`log {}`", name.text));
         if let Some(expr) = expr {
             metrics.push(Metric { name: name.text.clone(), expr, span: name.span });

@@ -82,7 +82,7 @@ impl Sema<'_> {
         env.later = outer_later;
         env.ended_with_train.extend(bound_names(body));
         let forwards = self.train_block.take().map_or(vec![], |l| l.forwards);
-        self.trained.push((model, name.span));
+        self.effects.trained.push((model, name.span));
 
         let loss = match collected.loss {
             Some((loss, _)) => loss?,
@@ -128,7 +128,7 @@ impl Sema<'_> {
 
     /// Checks that a model has an optimizer, is not frozen, and is not yet trained in this step.
     fn check_trainable(&mut self, name: &Name, model: ModelId) -> Option<()> {
-        if let Some((_, first)) = self.trained.iter().find(|(m, _)| *m == model) {
+        if let Some((_, first)) = self.effects.trained.iter().find(|(m, _)| *m == model) {
             let first = *first;
             return self.fail(
                 Diagnostic::error(

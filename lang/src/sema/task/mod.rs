@@ -150,7 +150,7 @@ impl Sema<'_> {
     }
 
     fn trained_policy(&self) -> Option<ModelId> {
-        let mut trained = self.trained.iter().map(|(model, _)| *model);
+        let mut trained = self.effects.trained.iter().map(|(model, _)| *model);
         trained.find(|model| matches!(self.graph.model(*model).kind, ModelKind::Causal { .. }))
     }
 

@@ -284,10 +284,10 @@ impl Sema<'_> {
     /// Logs the mean of a value, unless a metric has that name.
     pub(super) fn log_mean(&mut self, name: String, value: ExprRef, span: Span) -> Option<()> {
         let is_evaluation = self.body.as_ref()?.scope != Scope::Step;
-        if self.logged.iter().all(|(_, logged, _)| *logged != name) {
+        if self.effects.logged.iter().all(|(_, logged, _)| *logged != name) {
             let mean = Op::Reduce { op: Reduce::Mean, axes: self.ty(value).axes.clone(), biased: false };
             let expr = self.emit(mean, vec![value], Type::scalar(Elem::Float), span);
-            self.logged.push((is_evaluation, name.clone(), span));
+            self.effects.logged.push((is_evaluation, name.clone(), span));
             self.task.as_mut()?.scoring.metrics.push(Metric { name, expr, span });
         }
         Some(())
