@@ -9,7 +9,7 @@ use crate::architecture::{self, HeadKind};
 use crate::composite::Composite;
 use crate::delta::{self, Delta, DeltaLayers};
 use crate::family::{EmbedScale, Encoding, Family, Heads, QkNorm, QueryScale, Residual, Width, Windows};
-use crate::fields::{Fields, short};
+use crate::fields::{Fields, layer_types, named_activation};
 use crate::files;
 use crate::kv_heads::{KvHeads, SharedKv};
 use crate::layers::{CustomBlock, Indexer};
@@ -450,20 +450,6 @@ fn activation(family: &Family, fields: &Fields) -> Result<Activation> {
     })
 }
 
-/// The activation function that a key names.
-pub(crate) fn named_activation(fields: &Fields, key: &str) -> Result<Option<Activation>> {
-    match fields.text(key)? {
-        None => Ok(None),
-        Some("silu" | "swish") => Ok(Some(Activation::Silu)),
-        Some("gelu") => Ok(Some(Activation::Gelu)),
-        Some("gelu_new" | "gelu_fast" | "gelu_pytorch_tanh") => Ok(Some(Activation::GeluTanh)),
-        Some(other) => {
-            let error = Error::new(format!("`{key}`: activation `{other}` is not supported"));
-            Err(error.help("supported: silu, gelu, gelu_new, gelu_pytorch_tanh"))
-        }
-    }
-}
-
 fn query_scale(family: &Family, fields: &Fields, head_dim: usize) -> Result<f64> {
     let standard = 1.0 / (head_dim as f64).sqrt();
     match family.query_scale {
@@ -520,23 +506,4 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
         (Windows::NoRope, None) => rope::uses_rope(fields, family, layers)?.iter().map(|has_rope| !has_rope).collect(),
     };
     Ok(slides.into_iter().map(|s| s.then_some(width)).collect())
-}
-
-/// Parses `layer_types`: whether each layer is of type `other` rather than `full`, the family's name for full attention.
-pub(crate) fn layer_types(types: &[Value], layers: usize, full: &str, other: &str) -> Result<Vec<bool>> {
-    if types.len() != layers {
-        return Err(Error::new(format!("`layer_types` lists {} layers; the model has {layers}", types.len())));
-    }
-
-    types
-        .iter()
-        .map(|kind| match kind.as_str() {
-            Some(kind) if kind == full || kind == "full_attention" => Ok(false),
-            Some(kind) if kind == other => Ok(true),
-            _ => {
-                let message = format!("`layer_types`: {} is not supported", short(kind));
-                Err(Error::new(message).help(format!("supported: {full}, {other}")))
-            }
-        })
-        .collect()
 }

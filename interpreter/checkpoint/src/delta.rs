@@ -1,8 +1,7 @@
 //! Gated DeltaNet (Yang et al., 2024, arXiv:2412.06464): linear attention, with a recurrent state instead of a KV cache.
 
 use crate::Result;
-use crate::config::layer_types;
-use crate::fields::Fields;
+use crate::fields::{Fields, layer_types};
 use crate::names::DeltaNames;
 
 /// The gated DeltaNet layers of a model.

@@ -2,19 +2,9 @@
 //! [`families`](crate::families).
 
 use crate::fields::Fields;
+pub use crate::fields::{Flag, Size};
 use crate::names::Names;
 use crate::{Activation, Config, NormKind, Result};
-
-/// A boolean option of a family, such as whether a projection has a bias.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flag {
-    /// Fixed to false.
-    Never,
-    /// Fixed to true.
-    Always,
-    /// A key of `config.json`, and its default.
-    Config(&'static str, bool),
-}
 
 /// The layers with sliding-window attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,15 +83,6 @@ pub enum QueryScale {
     Optional,
     /// No scaling.
     One,
-}
-
-/// A size in `config.json`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Size {
-    /// Alternative keys; the first one present is used.
-    pub names: &'static [&'static str],
-    /// The value if no key is present.
-    pub default: usize,
 }
 
 /// Intermediate size of the MLP.

@@ -9,8 +9,27 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use crate::family::{Flag, Size};
-use crate::{Error, Result};
+use crate::{Activation, Error, Result};
+
+/// A boolean option of a family, such as whether a projection has a bias.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flag {
+    /// Fixed to false.
+    Never,
+    /// Fixed to true.
+    Always,
+    /// A key of `config.json`, and its default.
+    Config(&'static str, bool),
+}
+
+/// A size in `config.json`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Size {
+    /// Alternative keys; the first one present is used.
+    pub names: &'static [&'static str],
+    /// The value if no key is present.
+    pub default: usize,
+}
 
 /// The entries of a JSON object, and the ledger in which reading marks them, if there is one.
 #[derive(Clone, Copy, Debug)]
@@ -219,4 +238,37 @@ pub(crate) fn short(value: &Value) -> String {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
+}
+
+/// The activation function that a key names.
+pub(crate) fn named_activation(fields: &Fields, key: &str) -> Result<Option<Activation>> {
+    match fields.text(key)? {
+        None => Ok(None),
+        Some("silu" | "swish") => Ok(Some(Activation::Silu)),
+        Some("gelu") => Ok(Some(Activation::Gelu)),
+        Some("gelu_new" | "gelu_fast" | "gelu_pytorch_tanh") => Ok(Some(Activation::GeluTanh)),
+        Some(other) => {
+            let error = Error::new(format!("`{key}`: activation `{other}` is not supported"));
+            Err(error.help("supported: silu, gelu, gelu_new, gelu_pytorch_tanh"))
+        }
+    }
+}
+
+/// Parses `layer_types`: whether each layer is of type `other` rather than `full`, the family's name for full attention.
+pub(crate) fn layer_types(types: &[Value], layers: usize, full: &str, other: &str) -> Result<Vec<bool>> {
+    if types.len() != layers {
+        return Err(Error::new(format!("`layer_types` lists {} layers; the model has {layers}", types.len())));
+    }
+
+    types
+        .iter()
+        .map(|kind| match kind.as_str() {
+            Some(kind) if kind == full || kind == "full_attention" => Ok(false),
+            Some(kind) if kind == other => Ok(true),
+            _ => {
+                let message = format!("`layer_types`: {} is not supported", short(kind));
+                Err(Error::new(message).help(format!("supported: {full}, {other}")))
+            }
+        })
+        .collect()
 }

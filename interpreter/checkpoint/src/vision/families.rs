@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Linear, NormLayer, PositionTable, Projector, RopeAxis, Tower, TowerBlock};
-use crate::config::{Norm, named_activation};
-use crate::fields::{Fields, short};
+use crate::config::Norm;
+use crate::fields::{Fields, named_activation, short};
 use crate::{Activation, Config, Error, NormKind, Result};
 
 /// Limit of a tower's sizes, so that their products cannot overflow.
