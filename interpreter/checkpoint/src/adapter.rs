@@ -14,6 +14,8 @@ use regex::Regex;
 use serde_json::{Value, json};
 
 use crate::fields::{Fields, Ledger, is_off, short};
+pub use crate::names::STACKED;
+pub use crate::targets::is_named;
 use crate::targets::{ALL_LINEAR, Table};
 use crate::{Error, Result, files};
 
@@ -80,9 +82,6 @@ pub const LM_HEAD: &str = "lm_head";
 
 /// The router of a layer in transformers 5.
 pub const ROUTER: &str = "mlp.gate";
-
-/// The parameters of [`EXPERTS`], each with the indices of the [`crate::names::ExpertNames::projections`] it holds.
-pub const STACKED: [(&str, &[usize]); 2] = [("gate_up_proj", &[0, 1]), ("down_proj", &[2])];
 
 /// Prefix of an adapter's tensor names; some adapters omit it.
 pub const PREFIX: &str = "base_model.model.";
@@ -314,12 +313,6 @@ impl Training {
             },
         })
     }
-}
-
-/// PEFT's matching rule: a target is a module's full name, or a suffix after a dot.
-pub fn is_named(module: &str, target: &str) -> bool {
-    let rest = module.strip_suffix(target);
-    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 fn read<T>(path: &Path, parse: impl Fn(&Value) -> Result<T>) -> Result<T> {

@@ -67,6 +67,10 @@ pub struct ExpertNames {
     pub peft_converts: bool,
 }
 
+/// The parameters of stacked experts in transformers 5, each with the indices of the
+/// [`ExpertNames::projections`] it holds.
+pub const STACKED: [(&str, &[usize]); 2] = [("gate_up_proj", &[0, 1]), ("down_proj", &[2])];
+
 /// Tensor names of a gated DeltaNet layer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeltaNames {

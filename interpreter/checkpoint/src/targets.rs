@@ -1,6 +1,5 @@
 //! The modules that the `targets:` of a `lora:` select: linear layers, the embedding and the LM head.
 
-use crate::adapter::is_named;
 use crate::families::FAMILIES;
 use crate::layers::Layer;
 use crate::{Config, Error, HeadKind, Result};
@@ -100,6 +99,12 @@ impl<'a> Targets<'a> {
         }
         Ok(())
     }
+}
+
+/// PEFT's matching rule: a target is a module's full name, or a suffix after a dot.
+pub fn is_named(module: &str, target: &str) -> bool {
+    let rest = module.strip_suffix(target);
+    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 /// The error for a target that selects nothing.

@@ -2,8 +2,7 @@
 
 use super::builder::{Builder, Split};
 use super::{ActivationOp, ExpertStack, MlpOp, MoeOp, Output, Replication};
-use crate::adapter::STACKED;
-use crate::names::{ExpertNames, MlpNames};
+use crate::names::{ExpertNames, MlpNames, STACKED};
 use crate::routing::Routing;
 use crate::shard::ShardIndex;
 
