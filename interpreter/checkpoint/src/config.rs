@@ -15,6 +15,7 @@ use crate::kv_heads::{KvHeads, SharedKv};
 use crate::layers::{CustomBlock, Indexer};
 use crate::names::{MlpNames, MtpLayers};
 use crate::ngrams::NgramEmbeddings;
+pub use crate::norm::Norm;
 use crate::quantization::Quantization;
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
@@ -22,7 +23,7 @@ pub use crate::routing::Routing;
 use crate::tables::LayerEmbeddings;
 use crate::vision::Tower;
 use crate::vision::families::unsupported;
-use crate::{Activation, Error, NormKind, Result};
+use crate::{Activation, Error, Result};
 
 /// The configuration of a decoder.
 #[derive(Clone, Debug, PartialEq)]
@@ -113,17 +114,6 @@ pub struct Streams {
     pub count: usize,
     /// Rank of the gate by which a block reads them.
     pub rank: usize,
-}
-
-/// A norm's options, without its weights.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Norm {
-    /// RMSNorm or LayerNorm.
-    pub kind: NormKind,
-    /// ε, added to the mean square.
-    pub eps: f64,
-    /// Offset added to the stored weight: 1 for zero-centred weights, as in Gemma.
-    pub offset: f64,
 }
 
 /// The activation between an MLP's up and down projections.
@@ -245,7 +235,8 @@ impl Config {
         if let Some(class) = Composite::of(json) {
             let decoder = Config::from_json(&class.decoder(json)?.into())?;
             let family = class.tower.ok_or_else(|| unsupported(class.architecture));
-            let tower = family.and_then(|family| family.tower(json, &decoder)).map(Arc::new);
+            let rope_width = decoder.ropes().first().map_or(0, |rope| rope.width);
+            let tower = family.and_then(|family| family.tower(json, decoder.hidden, rope_width)).map(Arc::new);
             return Ok(Config { composite: Some(class), tower, ..decoder });
         }
 

@@ -22,6 +22,7 @@ pub mod kv_heads;
 pub mod layers;
 pub mod names;
 pub mod ngrams;
+mod norm;
 pub mod parameters;
 pub mod quantization;
 pub mod rope;
@@ -34,6 +35,7 @@ pub mod vision;
 pub use architecture::HeadKind;
 pub use config::Config;
 pub use error::{Error, Result};
+pub use norm::NormKind;
 
 /// The activation function of an MLP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,13 +46,4 @@ pub enum Activation {
     Gelu,
     /// GELU with the tanh approximation of Φ (Hendrycks and Gimpel, 2016).
     GeluTanh,
-}
-
-/// The type of a normalisation layer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NormKind {
-    /// RMSNorm: x / √(mean(x²) + ε) · w (Zhang and Sennrich, 2019).
-    Rms,
-    /// LayerNorm: (x − mean(x)) / √(var(x) + ε) · w + b (Ba et al., 2016).
-    Layer,
 }

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::{Linear, NormLayer, PositionTable, Projector, RopeAxis, Tower, TowerBlock};
-use crate::config::Norm;
 use crate::fields::{Fields, named_activation, short};
-use crate::{Activation, Config, Error, NormKind, Result};
+use crate::norm::Norm;
+use crate::{Activation, Error, NormKind, Result};
 
 /// Limit of a tower's sizes, so that their products cannot overflow.
 const MAX_SIZE: usize = 1 << 15;
@@ -26,16 +26,15 @@ pub(crate) fn unsupported(architecture: &str) -> Error {
 }
 
 impl TowerFamily {
-    /// Describes the tower of a `config.json` whose decoder is `decoder`.
-    pub(crate) fn tower(self, json: &Value, decoder: &Config) -> Result<Tower> {
+    /// Describes the tower of a `config.json` whose decoder has the hidden size `outputs` and rotates `rope_width`
+    /// elements of each head.
+    pub(crate) fn tower(self, json: &Value, outputs: usize, rope_width: usize) -> Result<Tower> {
         let fields = Fields::new(&json["vision_config"]);
         let tower = match self {
-            TowerFamily::Idefics3 => idefics3(fields, size(Fields::new(json), "scale_factor", 2)?, decoder.hidden)?,
-            TowerFamily::Qwen2_5 => qwen2_5(fields, decoder.hidden)?,
-            TowerFamily::Qwen3 => {
-                qwen3(fields, decoder.hidden, &indices(fields, "deepstack_visual_indexes", &[8, 16, 24])?)?
-            }
-            TowerFamily::Qwen3_5 => qwen3(fields, decoder.hidden, &[])?,
+            TowerFamily::Idefics3 => idefics3(fields, size(Fields::new(json), "scale_factor", 2)?, outputs)?,
+            TowerFamily::Qwen2_5 => qwen2_5(fields, outputs)?,
+            TowerFamily::Qwen3 => qwen3(fields, outputs, &indices(fields, "deepstack_visual_indexes", &[8, 16, 24])?)?,
+            TowerFamily::Qwen3_5 => qwen3(fields, outputs, &[])?,
         };
 
         // 2-D RoPE rotates pairs along two axes, so it needs a head dimension that is a multiple of 4.
@@ -46,7 +45,7 @@ impl TowerFamily {
             return Err(Error::new("the sizes in `vision_config` do not divide each other"));
         }
 
-        let rope_axes = self.rope_axes(json.get("text_config").unwrap_or(json), decoder)?;
+        let rope_axes = self.rope_axes(json.get("text_config").unwrap_or(json), rope_width)?;
         Ok(Tower { rope_axes, ..tower })
     }
 
@@ -54,7 +53,7 @@ impl TowerFamily {
     ///
     /// `mrope_section` counts the frequencies of time (T), row (R) and column (C). Qwen2.5-VL orders them as
     /// `TT…RR…CC…`. Later Qwens interleave them as `TRCTRC…`, and give the remaining ones to time.
-    fn rope_axes(self, text: &Value, decoder: &Config) -> Result<Vec<RopeAxis>> {
+    fn rope_axes(self, text: &Value, rope_width: usize) -> Result<Vec<RopeAxis>> {
         let default = match self {
             TowerFamily::Idefics3 => return Ok(vec![]),
             TowerFamily::Qwen2_5 => [16, 24, 24],
@@ -74,7 +73,7 @@ impl TowerFamily {
             _ if i % 3 == 2 && i < 3 * columns => RopeAxis::Column,
             _ => RopeAxis::Time,
         };
-        let frequencies = decoder.ropes().first().map_or(0, |rope| rope.width / 2);
+        let frequencies = rope_width / 2;
         Ok((0..frequencies.min(MAX_SIZE)).map(axis).collect())
     }
 }

@@ -5,7 +5,7 @@ pub(crate) mod families;
 pub mod processor;
 
 use crate::Activation;
-use crate::config::Norm;
+use crate::norm::Norm;
 
 /// A vision tower with its projectors. Module names omit the `model.` that some checkpoints put before them.
 #[derive(Clone, Debug, PartialEq)]
