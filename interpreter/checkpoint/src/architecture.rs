@@ -1,20 +1,13 @@
-//! Resolves a checkpoint's transformers class to a model family and an output head.
+//! Resolves a checkpoint's transformers class to a model family and an output head, and a composite class to its decoder.
 
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
-use crate::composite::COMPOSITES;
+use crate::composite::{COMPOSITES, Composite};
+pub use crate::config::HeadKind;
 use crate::families::FAMILIES;
 use crate::family::Family;
+use crate::fields::{Fields, is_off};
 use crate::{Error, Result};
-
-/// The output head on the final hidden states.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeadKind {
-    /// LM head: logits over the vocabulary.
-    Language,
-    /// Value or reward head: a linear layer without bias, `score.weight` `[1, hidden]`.
-    Scalar,
-}
 
 /// transformers' name of the scalar head, in every family.
 pub const SCALAR_HEAD: &str = "score";
@@ -22,7 +15,7 @@ pub const SCALAR_HEAD: &str = "score";
 /// Suffixes of the classes with an LM head.
 const LANGUAGE: [&str; 3] = ["ForCausalLM", "LMHeadModel", "ForConditionalGeneration"];
 /// Suffix of the classes with a scalar head.
-pub(crate) const CLASSIFICATION: &str = "ForSequenceClassification";
+const CLASSIFICATION: &str = "ForSequenceClassification";
 /// Suffix of the classes without a head.
 const BODY: &str = "Model";
 
@@ -80,6 +73,69 @@ pub fn several_labels(place: &str, labels: usize) -> Error {
     Error::new(message).help("a reward model or a critic is saved with `num_labels=1`")
 }
 
+/// Top-level keys, outside `text_config`, that apply to the decoder.
+const SHARED: [&str; 7] = [
+    "quantization_config",
+    "id2label",
+    "num_labels",
+    "bos_token_id",
+    "eos_token_id",
+    "pad_token_id",
+    "transformers_version",
+];
+
+impl Composite {
+    /// Builds the `config.json` that the decoder would have as a standalone checkpoint.
+    pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
+        let outer = Fields::new(json);
+        let mut config: Map<String, Value> = serde_json::from_str(self.defaults).expect("the table holds JSON");
+        let inner = outer.object("text_config")?.or(json.as_object());
+        config.extend(inner.cloned().unwrap_or_default());
+        config.remove("vision_config");
+
+        // N-gram embeddings hash the decoder's own end token, and the placeholder of images.
+        let has_ngrams = config.get("ple_layer_ids").is_some_and(|layers| !is_off(layers));
+        for key in SHARED.map(|key| if has_ngrams && key == "eos_token_id" { "image_token_id" } else { key }) {
+            if let Some(value) = outer.get(key) {
+                config.insert(key.into(), value.clone());
+            }
+        }
+
+        // transformers 4 reads this key in `text_config`, and transformers 5 at the top level, so the weights count as
+        // tied if either says so. That is safe: a stored LM head that differs from the embedding is loaded anyway.
+        let tied = "tie_word_embeddings";
+        if config.get(tied) != Some(&Value::Bool(true))
+            && let Some(value) = outer.get(tied)
+        {
+            config.insert(tied.into(), value.clone());
+        }
+
+        // For text the three components of an M-RoPE position are equal, which is plain RoPE.
+        for key in ["rope_parameters", "rope_scaling"] {
+            if let Some(Value::Object(rope)) = config.get_mut(key) {
+                rope.retain(|key, _| !key.starts_with("mrope"));
+                rope.values_mut().filter(|kind| *kind == "mrope").for_each(|kind| *kind = "default".into());
+            }
+        }
+
+        // A `model_type` such as `qwen3_vl_text` only repeats the composite's, so the table supplies the family. Any
+        // other value names the family itself.
+        let declared = config.get("model_type").and_then(Value::as_str);
+        let kind = declared.filter(|kind| kind.trim_end_matches("_text") != self.model_type).unwrap_or(self.family);
+        let family = FAMILIES.iter().find(|family| family.model_type == kind);
+        let family =
+            family.ok_or_else(|| Error::new(format!("`text_config`: `model_type` `{kind}` is not supported")))?;
+
+        let class = match json["architectures"][0].as_str() {
+            Some(class) if class.ends_with(CLASSIFICATION) => classification(family),
+            _ => family.architecture.into(),
+        };
+        config.insert("architectures".into(), json!([class]));
+        config.insert("model_type".into(), family.model_type.into());
+        Ok(config)
+    }
+}
+
 fn of_class(architecture: &str) -> Option<(&'static Family, HeadKind)> {
     FAMILIES.iter().find_map(|family| {
         let rest = architecture.strip_prefix(stem(family.architecture))?;
@@ -103,13 +159,12 @@ fn stem(architecture: &str) -> &str {
 fn labels(json: &Value) -> Option<usize> {
     let listed = json.get("id2label").and_then(Value::as_object);
     let number = json.get("num_labels").and_then(Value::as_u64);
-    number.map(|n| n as usize).or_else(|| listed.map(serde_json::Map::len))
+    number.map(|n| n as usize).or_else(|| listed.map(Map::len))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn of_config_gives_a_classifier_a_scalar_head() {

@@ -1,12 +1,8 @@
 //! Checkpoints that hold a decoder beside other modules, such as a vision tower. Only the decoder is trained.
 
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use crate::architecture::{CLASSIFICATION, classification};
-use crate::families::FAMILIES;
-use crate::fields::{Fields, is_off};
 use crate::vision::families::TowerFamily;
-use crate::{Error, Result};
 
 /// A transformers class of composite checkpoints.
 #[derive(Debug, PartialEq)]
@@ -16,9 +12,9 @@ pub struct Composite {
     /// The outer `model_type`.
     pub model_type: &'static str,
     /// The `model_type` of the decoder's family, unless `text_config` names another.
-    family: &'static str,
+    pub(crate) family: &'static str,
     /// The decoder's defaults that differ from its family's, as JSON.
-    defaults: &'static str,
+    pub(crate) defaults: &'static str,
     /// Modules outside the decoder.
     others: &'static [&'static str],
     /// The export format of a trained language model.
@@ -158,17 +154,6 @@ pub static COMPOSITES: &[Composite] = &[
     },
 ];
 
-/// Top-level keys, outside `text_config`, that apply to the decoder.
-const SHARED: [&str; 7] = [
-    "quantization_config",
-    "id2label",
-    "num_labels",
-    "bos_token_id",
-    "eos_token_id",
-    "pad_token_id",
-    "transformers_version",
-];
-
 impl Composite {
     /// Finds the composite class that a `config.json` names, if any.
     pub(crate) fn of(json: &Value) -> Option<&'static Composite> {
@@ -181,56 +166,6 @@ impl Composite {
     /// Whether a tensor is outside the decoder.
     pub fn is_other(&self, tensor: &str) -> bool {
         tensor.split('.').any(|part| self.others.contains(&part))
-    }
-
-    /// Builds the `config.json` that the decoder would have as a standalone checkpoint.
-    pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
-        let outer = Fields::new(json);
-        let mut config: Map<String, Value> = serde_json::from_str(self.defaults).expect("the table holds JSON");
-        let inner = outer.object("text_config")?.or(json.as_object());
-        config.extend(inner.cloned().unwrap_or_default());
-        config.remove("vision_config");
-
-        // N-gram embeddings hash the decoder's own end token, and the placeholder of images.
-        let has_ngrams = config.get("ple_layer_ids").is_some_and(|layers| !is_off(layers));
-        for key in SHARED.map(|key| if has_ngrams && key == "eos_token_id" { "image_token_id" } else { key }) {
-            if let Some(value) = outer.get(key) {
-                config.insert(key.into(), value.clone());
-            }
-        }
-
-        // transformers 4 reads this key in `text_config`, and transformers 5 at the top level, so the weights count as
-        // tied if either says so. That is safe: a stored LM head that differs from the embedding is loaded anyway.
-        let tied = "tie_word_embeddings";
-        if config.get(tied) != Some(&Value::Bool(true))
-            && let Some(value) = outer.get(tied)
-        {
-            config.insert(tied.into(), value.clone());
-        }
-
-        // For text the three components of an M-RoPE position are equal, which is plain RoPE.
-        for key in ["rope_parameters", "rope_scaling"] {
-            if let Some(Value::Object(rope)) = config.get_mut(key) {
-                rope.retain(|key, _| !key.starts_with("mrope"));
-                rope.values_mut().filter(|kind| *kind == "mrope").for_each(|kind| *kind = "default".into());
-            }
-        }
-
-        // A `model_type` such as `qwen3_vl_text` only repeats the composite's, so the table supplies the family. Any
-        // other value names the family itself.
-        let declared = config.get("model_type").and_then(Value::as_str);
-        let kind = declared.filter(|kind| kind.trim_end_matches("_text") != self.model_type).unwrap_or(self.family);
-        let family = FAMILIES.iter().find(|family| family.model_type == kind);
-        let family =
-            family.ok_or_else(|| Error::new(format!("`text_config`: `model_type` `{kind}` is not supported")))?;
-
-        let class = match json["architectures"][0].as_str() {
-            Some(class) if class.ends_with(CLASSIFICATION) => classification(family),
-            _ => family.architecture.into(),
-        };
-        config.insert("architectures".into(), json!([class]));
-        config.insert("model_type".into(), family.model_type.into());
-        Ok(config)
     }
 }
 

@@ -24,6 +24,7 @@ pub mod names;
 pub mod ngrams;
 mod norm;
 pub mod parameters;
+mod parse;
 pub mod quantization;
 pub mod rope;
 pub mod routing;
@@ -32,8 +33,7 @@ pub mod tables;
 pub mod targets;
 pub mod vision;
 
-pub use architecture::HeadKind;
-pub use config::Config;
+pub use config::{Config, HeadKind};
 pub use error::{Error, Result};
 pub use norm::NormKind;
 
