@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 
 use crate::composite::{COMPOSITES, Composite};
 pub use crate::config::HeadKind;
+use crate::config::family::Family;
 use crate::families::FAMILIES;
-use crate::family::Family;
 use crate::fields::{Fields, is_off};
 use crate::{Error, Result};
 

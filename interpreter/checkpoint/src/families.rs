@@ -8,7 +8,7 @@ mod gemma4;
 mod gpt_oss;
 mod qwen4;
 
-use crate::family::{
+use crate::config::family::{
     EmbedScale, Encoding, ExpertFields, Family, Flag, Heads, QkNorm, QueryScale, Residual, Router, Scaling,
     SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
 };

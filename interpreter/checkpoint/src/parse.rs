@@ -6,15 +6,14 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::composite::Composite;
-use crate::config::{Branches, Gate, Positions};
-use crate::family::{EmbedScale, Encoding, Family, Heads, QueryScale, Residual, Width, Windows};
+use crate::config::family::{EmbedScale, Encoding, Family, Heads, QueryScale, Residual, Width, Windows};
+use crate::config::{Branches, Gate, Positions, delta, rope, routing};
 use crate::fields::{Fields, layer_types, named_activation};
 use crate::names::{MlpNames, MtpLayers};
 use crate::norm::Norm;
 use crate::quantization::Quantization;
 use crate::vision::families::unsupported;
 use crate::{Activation, Config, Error, Result, architecture, files};
-use crate::{delta, rope, routing};
 
 /// Sanity limit of layers, which bounds the memory of per-layer lists.
 const MAX_LAYERS: usize = 1 << 20;

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::{GLM4_MOE, LLAMA, size};
-use crate::config::Positions;
-use crate::family::{
+use crate::config::family::{
     Encoding, ExpertFields, Family, Flag, Heads, QkNorm, Router, SharedExpert, SigmoidRouter, Sizes, Width,
 };
+use crate::config::{Positions, rope};
 use crate::fields::{Fields, short};
 use crate::layers::{
     AttentionOp, Builder, CustomBlock, DescribeBlock, Function, INPUT, Init, LatentOp, Op, Output, Replication, ValueId,
 };
-use crate::{Config, Error, Result, rope};
+use crate::{Config, Error, Result};
 
 const EXPERTS: ExpertFields = ExpertFields {
     experts: size(&["n_routed_experts", "num_local_experts"], 256),

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{GEMMA3, size};
-use crate::config::Positions;
-use crate::family::{Family, QueryScale, Sizes};
+use crate::config::family::{Family, QueryScale, Sizes};
+use crate::config::kv_heads::{KvHeads, SharedKv};
+use crate::config::tables::LayerEmbeddings;
+use crate::config::{Positions, rope};
 use crate::fields::{Fields, short};
-use crate::kv_heads::{KvHeads, SharedKv};
 use crate::layers::{
     AttentionOp, Builder, CustomBlock, DescribeBlock, HeadFunction, INPUT, Op, Output, Replication, SharedValue,
     ValueId,
 };
 use crate::names::GEMMA4_NAMES;
-use crate::tables::LayerEmbeddings;
-use crate::{Config, Error, Result, rope};
+use crate::{Config, Error, Result};
 
 pub(super) const GEMMA4: Family = Family {
     architecture: "Gemma4ForCausalLM",

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{LLAMA, size};
-use crate::family::{ExpertFields, Family, Flag, Heads, Router, SharedExpert, Sizes, Width, Windows};
+use crate::config::family::{ExpertFields, Family, Flag, Heads, Router, SharedExpert, Sizes, Width, Windows};
 use crate::fields::Fields;
 use crate::layers::{
     ActivationOp, Builder, CustomBlock, DescribeBlock, ExpertStack, Function, Init, MlpOp, Op, Output, Role, Split,

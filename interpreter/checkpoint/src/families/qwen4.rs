@@ -1,13 +1,12 @@
 //! Qwen4: Qwen3.5's layers with several residual streams and indexed attention. Its MoEs also have n-gram embeddings.
 
 use super::{QWEN3_5, QWEN3_5_MOE, size};
-use crate::config::Streams;
-use crate::delta::OutputGate;
-use crate::family::{Encoding, ExpertFields, Family, Flag, Router, SharedExpert, Sizes};
+use crate::config::delta::OutputGate;
+use crate::config::family::{Encoding, ExpertFields, Family, Flag, Router, SharedExpert, Sizes};
+use crate::config::ngrams::NgramEmbeddings;
+use crate::config::{Indexer, Streams};
 use crate::fields::Fields;
-use crate::layers::Indexer;
 use crate::names::QWEN4_NAMES;
-use crate::ngrams::NgramEmbeddings;
 use crate::{Config, Error, Result};
 
 pub(super) const QWEN4: Family = Family {

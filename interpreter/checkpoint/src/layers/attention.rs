@@ -4,8 +4,8 @@ use super::builder::{Builder, Split};
 use super::{
     AttentionConfig, AttentionOp, HeadFunction, INPUT, Indexer, Op, Output, PassInput, Replication, UnfoldOp, ValueId,
 };
-use crate::family::QkNorm;
-use crate::kv_heads::KvHeads;
+use crate::config::family::QkNorm;
+use crate::config::kv_heads::KvHeads;
 use crate::names::{Form, QkvNames};
 
 pub(super) fn describe(b: &mut Builder) -> Output {

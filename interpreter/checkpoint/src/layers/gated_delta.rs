@@ -3,7 +3,7 @@
 use std::slice::from_ref;
 
 use super::{Builder, DeltaOp, INPUT, Init, Op, Output, Replication};
-use crate::delta::Delta;
+use crate::config::delta::Delta;
 use crate::names::DeltaNames;
 
 /// Decay rates of a new model are uniform between 0.01 and 16.

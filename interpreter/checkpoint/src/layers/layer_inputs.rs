@@ -1,7 +1,7 @@
 //! Describes Gemma 4's per-layer embeddings. The first layer computes the inputs of all layers, and each adds its own.
 
 use super::{Builder, LayerInputFunction, Op, PassInput, Replication, Scope, SharedValue, ValueId};
-use crate::tables::LayerEmbeddings;
+use crate::config::tables::LayerEmbeddings;
 
 /// Appends the inputs of all layers: a token's row of the table, combined with a projection of its embedding.
 pub(super) fn compute(b: &mut Builder, embeddings: LayerEmbeddings, embedding: ValueId) {

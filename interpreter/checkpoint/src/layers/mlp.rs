@@ -2,8 +2,8 @@
 
 use super::builder::{Builder, Split};
 use super::{ActivationOp, ExpertStack, MlpOp, MoeOp, Output, Replication};
+use crate::config::routing::Routing;
 use crate::names::{ExpertNames, MlpNames, STACKED};
-use crate::routing::Routing;
 use crate::shard::ShardIndex;
 
 pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Output {

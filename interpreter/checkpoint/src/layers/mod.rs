@@ -20,13 +20,14 @@ use std::sync::Arc;
 
 use crate::Config;
 use crate::config::Branches;
-use crate::kv_heads::KvHeads;
+use crate::config::kv_heads::KvHeads;
 use crate::shard::ModelShard;
 
+pub use crate::config::Indexer;
 pub(crate) use builder::{Builder, Split};
 pub use function::{Function, HeadFunction, LayerInputFunction, StreamFunction};
 pub use ops::{
-    ActivationOp, AttentionConfig, AttentionOp, DeltaOp, Indexer, LatentOp, LinearOp, MlpOp, MoeOp, NormOp, Op, Output,
+    ActivationOp, AttentionConfig, AttentionOp, DeltaOp, LatentOp, LinearOp, MlpOp, MoeOp, NormOp, Op, Output,
     PassInput, SharedValue, UnfoldOp,
 };
 pub use params::{ExpertStack, Extent, Init, Param, Replication, Role, RowRange, Scope, StoredParam};

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use super::{Function, ParamId, ValueId};
-use crate::config::{Gate, Norm};
-use crate::delta::Delta;
-use crate::routing::RouterRule;
+use crate::config::delta::Delta;
+use crate::config::routing::RouterRule;
+use crate::config::{Gate, Indexer, Norm};
 
 /// An op inside a residual block, or on the residual.
 #[derive(Clone, Debug)]
@@ -64,21 +64,6 @@ pub enum SharedValue {
 pub struct UnfoldOp {
     pub count: usize,
     pub stride: usize,
-}
-
-/// The indexer of sparse attention. It scores complete *blocks* of consecutive keys, and a query attends to the best
-/// blocks and to the keys after the last complete one. The selection has no gradient.
-///
-/// It reads an *index value* per token: `heads` queries, then the pooled key of the `block` tokens that end there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Indexer {
-    pub heads: usize,
-    /// Width of a query, and of a pooled key.
-    pub dim: usize,
-    /// Keys per block.
-    pub block: usize,
-    /// Blocks that a query selects.
-    pub top_k: usize,
 }
 
 /// `x Wᵀ + b`. The weights and biases of experts are stacked along their rows.
@@ -213,13 +198,6 @@ impl UnfoldOp {
     /// The distance from a token to the oldest one that it reads.
     pub fn reach(self) -> usize {
         (self.count - 1) * self.stride
-    }
-}
-
-impl Indexer {
-    /// Whether it hides any key in a sequence of this length. Up to there, attention is dense.
-    pub fn is_sparse(&self, len: usize) -> bool {
-        len / self.block > self.top_k
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::{Builder, INPUT, Op, PassInput, Replication, Scope, StreamFunction, StreamMixing, UnfoldOp, ValueId};
 use crate::config::Streams;
-use crate::ngrams::NgramEmbeddings;
+use crate::config::ngrams::NgramEmbeddings;
 
 /// The ops by which a block reads the streams, and weighs its output for each.
 pub(super) fn mixing(b: &mut Builder, streams: Streams, module: &str) -> StreamMixing {

@@ -7,7 +7,7 @@ use std::f64::consts::TAU;
 
 use serde_json::{Value, json};
 
-use crate::family::{Encoding, Family, Scaling};
+use super::family::{Encoding, Family, Scaling};
 use crate::fields::{Fields, short};
 use crate::{Error, Result};
 

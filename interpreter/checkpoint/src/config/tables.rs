@@ -3,8 +3,8 @@
 //! They have up to 51 billion elements, of which a token reads a few thousand. So they are frozen, and stay in the
 //! checkpoint's files instead of a device's memory.
 
+use super::ngrams::NgramHash;
 use crate::fields::Fields;
-use crate::ngrams::NgramHash;
 use crate::{Config, Error, Result};
 
 /// A frozen matrix, of which each token reads some rows.

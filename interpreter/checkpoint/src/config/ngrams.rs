@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::tables::FrozenTable;
 use crate::fields::{Fields, short};
-use crate::tables::FrozenTable;
 use crate::{Config, Error, Result};
 
 /// Sanity limit of the hash heads of all tables, each of which needs a search for a prime.

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::family::{ExpertFields, Router, SharedExpert, SigmoidRouter};
+use super::family::{ExpertFields, Router, SharedExpert, SigmoidRouter};
 use crate::fields::Fields;
 use crate::{Error, Result};
 

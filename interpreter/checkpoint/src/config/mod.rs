@@ -1,19 +1,27 @@
 //! A model's configuration, known before any weight is read. [`Config::load`] is in `parse.rs`.
 
+pub mod delta;
+pub mod family;
+pub mod kv_heads;
+pub mod ngrams;
+pub mod rope;
+pub mod routing;
+pub mod tables;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use self::delta::{Delta, DeltaLayers};
+use self::family::{Family, QkNorm};
+use self::kv_heads::{KvHeads, SharedKv};
+use self::ngrams::NgramEmbeddings;
+use self::rope::{Rope, Ropes};
+pub use self::routing::Routing;
+use self::tables::LayerEmbeddings;
 use crate::composite::Composite;
-use crate::delta::{Delta, DeltaLayers};
-use crate::family::{Family, QkNorm};
-use crate::kv_heads::{KvHeads, SharedKv};
-use crate::layers::{CustomBlock, Indexer};
+use crate::layers::CustomBlock;
 use crate::names::MtpLayers;
-use crate::ngrams::NgramEmbeddings;
 pub use crate::norm::Norm;
-use crate::rope::{Rope, Ropes};
-pub use crate::routing::Routing;
-use crate::tables::LayerEmbeddings;
 use crate::vision::Tower;
 use crate::{Activation, Result};
 
@@ -107,6 +115,28 @@ pub enum HeadKind {
     Language,
     /// Value or reward head: a linear layer without bias, `score.weight` `[1, hidden]`.
     Scalar,
+}
+
+/// The indexer of sparse attention. It scores complete *blocks* of consecutive keys, and a query attends to the best
+/// blocks and to the keys after the last complete one. The selection has no gradient.
+///
+/// It reads an *index value* per token: `heads` queries, then the pooled key of the `block` tokens that end there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Indexer {
+    pub heads: usize,
+    /// Width of a query, and of a pooled key.
+    pub dim: usize,
+    /// Keys per block.
+    pub block: usize,
+    /// Blocks that a query selects.
+    pub top_k: usize,
+}
+
+impl Indexer {
+    /// Whether it hides any key in a sequence of this length. Up to there, attention is dense.
+    pub fn is_sparse(&self, len: usize) -> bool {
+        len / self.block > self.top_k
+    }
 }
 
 /// The streams of a residual with hyper-connections.
