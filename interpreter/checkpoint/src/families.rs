@@ -6,6 +6,7 @@
 mod deepseek;
 mod gemma4;
 mod gpt_oss;
+mod granite;
 mod qwen4;
 
 use crate::config::family::{
@@ -16,7 +17,7 @@ use crate::names::{
     GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, GRANITE4_NAMES, LLAMA_NAMES, MIXTRAL_NAMES,
     OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES, QWEN3_NAMES,
 };
-use crate::{Activation, NormKind, granite};
+use crate::{Activation, NormKind};
 
 const fn size(names: &'static [&'static str], default: usize) -> Size {
     Size { names, default }

@@ -14,7 +14,6 @@ pub mod families;
 mod fields;
 pub mod files;
 pub mod generation;
-mod granite;
 pub mod header;
 pub mod layers;
 pub mod names;
