@@ -287,6 +287,7 @@ fn executors_do_not_depend_on_model_families() {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
+const CHECKPOINT: &str = "interpreter/checkpoint/src/";
 const MODEL: &str = "interpreter/model/src/";
 const RUNTIME: &str = "interpreter/runtime/src/";
 
@@ -308,6 +309,23 @@ const RUNTIME_LAYERS: [&[&str]; 13] = [
     &["bin", "lib"],
 ];
 
+/// The folders and top-level files of `checkpoint`, in the same form.
+const CHECKPOINT_LAYERS: [&[&str]; 13] = [
+    &["error", "files", "names", "norm"],
+    &["fields", "header"],
+    &["generation", "quantization", "vision"],
+    &["composite"],
+    &["config"],
+    &["shard"],
+    &["layers"],
+    &["families"],
+    &["architecture", "targets"],
+    &["parameters", "parse"],
+    &["bitsandbytes"],
+    &["adapter"],
+    &["continuation", "lib"],
+];
+
 /// The top-level modules that code names by `crate::`, also within `crate::{…}`.
 fn imported_modules(text: &str) -> BTreeSet<String> {
     let code: String = text.lines().filter(|line| !is_comment(line)).collect();
@@ -317,7 +335,7 @@ fn imported_modules(text: &str) -> BTreeSet<String> {
             Some(group) => group.split(';').next().unwrap_or(group).split(',').collect(),
             None => vec![path],
         };
-        modules.extend(paths.into_iter().map(|path| first_word(path).to_string()));
+        modules.extend(paths.into_iter().map(first_word).filter(|name| !name.is_empty()).map(String::from));
     }
     modules
 }
@@ -327,20 +345,43 @@ fn first_word(text: &str) -> &str {
     words.next().unwrap_or_default()
 }
 
-#[test]
-fn runtime_modules_import_only_lower_layers() {
-    let layer = |module: &str| RUNTIME_LAYERS.iter().position(|layer| layer.contains(&module));
+/// The module that a name at a crate's root comes from: the one in its `pub use` in `lib`, else the name itself.
+fn defining_module<'a>(lib: &'a str, name: &'a str) -> &'a str {
+    let mut exports = lib.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next()?.split_once("::"));
+    let export = exports.find(|(_, names)| names.split(['{', ',']).any(|item| first_word(item) == name));
+    export.map_or(name, |(module, _)| module)
+}
+
+/// The imports in `folder`, a crate's `src/`, that are not from a lower one of `layers`.
+fn upward_imports(folder: &str, layers: &[&[&str]]) -> Vec<String> {
+    let layer = |module: &str| layers.iter().position(|layer| layer.contains(&module));
+    let lib = std::fs::read_to_string(root().join(folder).join("lib.rs")).expect("the crate is a library");
+
     let mut violations = vec![];
     for (path, text) in sources() {
-        let Some(importer) = path.strip_prefix(RUNTIME).map(first_word) else {
+        let Some(importer) = path.strip_prefix(folder).map(first_word) else {
             continue;
         };
-        assert!(layer(importer).is_some(), "`{importer}` needs a place in RUNTIME_LAYERS");
-        let imported = imported_modules(&text).into_iter();
-        let upward = imported.filter(|other| other != importer && layer(other) >= layer(importer));
+        assert!(layer(importer).is_some(), "`{importer}` needs a place in the layers of {folder}");
+        let names = imported_modules(&text);
+        let imported = names.iter().map(|name| defining_module(&lib, name));
+        let upward = imported.filter(|other| *other != importer && layer(other) >= layer(importer));
         violations.extend(upward.map(|other| format!("{path} imports {other}")));
     }
+    violations
+}
+
+#[test]
+fn runtime_modules_import_only_lower_layers() {
+    let violations = upward_imports(RUNTIME, &RUNTIME_LAYERS);
     assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+fn checkpoint_modules_import_only_lower_layers() {
+    // A `Config` holds a family's `CustomBlock`, which describes itself with the builder of `layers`.
+    let exception = format!("{CHECKPOINT}config/mod.rs imports layers");
+    assert_eq!(upward_imports(CHECKPOINT, &CHECKPOINT_LAYERS), [exception]);
 }
 
 #[test]
