@@ -45,7 +45,7 @@ select_tests() { # crate or "", names…
             *) add_target --test "${folder##*/}" ;;
         esac
         case "${folder##*/}" in
-            lang | graph | stdlib | shipped | checkpoint | plan | reports) ;;
+            lang | graph | stdlib | shipped | checkpoint | formats | plan | reports) ;;
             tests) needs_set_up=true needs_executables=true ;;
             *) needs_set_up=true ;;
         esac

@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use rlhf_data::{Account, DataUse, Row};
+use rlhf_formats::shown_row::{Piece, ShownRow};
 use rlhf_image::tokens::without_last_image;
 use rlhf_lang::graph::{Graph, Member, Scope};
-use rlhf_plan::shown_row::{Piece, ShownRow};
 use rlhf_text::Tokenizer;
 use serde::{Deserialize, Serialize};
 

@@ -12,12 +12,12 @@
 use std::collections::BTreeMap;
 
 use indexmap::IndexMap;
+use rlhf_formats::doctor::{Fallbacks, Finding, System};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Dtype, Graph, Rounding};
 use serde::{Deserialize, Serialize};
 
 use crate::counts::CallTokens;
-use crate::doctor::{Fallbacks, Finding, System};
 use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
 use crate::logits::LogitsExchange;
@@ -25,16 +25,7 @@ use crate::memory_sizes::ReducedSizes;
 use crate::micro_batch::Ceilings;
 use crate::placement::Placement;
 
-/// The kind of device that ranks compute on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DeviceType {
-    /// The CPU.
-    #[default]
-    Cpu,
-    /// NVIDIA GPUs, one per rank.
-    Cuda,
-}
+pub use rlhf_formats::device::DeviceType;
 
 /// Everything a rank needs to run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -475,7 +466,7 @@ pub enum Event {
     Recorded {
         /// The iteration of the batch.
         iteration: usize,
-        /// The file with its [`BatchRecord`](crate::batch_record::BatchRecord).
+        /// The file with its [`BatchRecord`](rlhf_formats::batch_record::BatchRecord).
         path: String,
     },
     /// A warning, or the error that ended the run.

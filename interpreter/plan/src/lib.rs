@@ -2,13 +2,10 @@
 //!
 //! Pure: no files, no clock, no libtorch. The same graph gives the same plan on every rank.
 
-pub mod batch_record;
 mod copies;
 pub mod counts;
 pub mod coupling;
-pub mod doctor;
 pub mod estimate;
-pub mod eval_row;
 pub mod inheritance;
 mod iteration_overlap;
 pub mod job;
@@ -29,8 +26,10 @@ pub mod reallocate;
 pub mod rehearse;
 pub mod shape;
 pub mod shared_base;
-pub mod shown_row;
 pub mod token_exchange;
 pub mod tower;
 pub mod waves;
 pub mod weight_sync;
+
+// The former paths of these modules.
+pub use rlhf_formats::{batch_record, doctor, eval_row, shown_row};

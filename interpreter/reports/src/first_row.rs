@@ -1,7 +1,7 @@
 //! The section that shows a row as the model reads it.
 
+use rlhf_formats::shown_row::{FirstRow, Piece};
 use rlhf_graph::display::markup::escaped;
-use rlhf_plan::shown_row::{FirstRow, Piece};
 
 use crate::document::{prose, section};
 

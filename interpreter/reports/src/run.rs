@@ -1,9 +1,9 @@
 //! A finished run, as read from its directory.
 
-use rlhf_plan::batch_record::BatchRecord;
+use rlhf_formats::batch_record::BatchRecord;
+use rlhf_formats::shown_row::FirstRow;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
-use rlhf_plan::shown_row::FirstRow;
 
 use crate::diagnostics::RunDiagnostic;
 use crate::held_out::HeldOut;

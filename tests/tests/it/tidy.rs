@@ -25,8 +25,9 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-text", &["rlhf-graph", "rlhf-checkpoint", "rlhf-base", "rlhf-image"]),
     ("rlhf-data", &["rlhf-graph", "rlhf-base", "rlhf-image", "rlhf-text"]),
     ("rlhf-workers", &["rlhf-graph", "rlhf-stdlib", "rlhf-base", "rlhf-image", "rlhf-text"]),
-    ("rlhf-plan", &["rlhf-graph", "rlhf-checkpoint"]),
-    ("rlhf-reports", &["rlhf-graph", "rlhf-plan"]),
+    ("rlhf-formats", &["rlhf-graph"]),
+    ("rlhf-plan", &["rlhf-graph", "rlhf-checkpoint", "rlhf-formats"]),
+    ("rlhf-reports", &["rlhf-graph", "rlhf-formats", "rlhf-plan"]),
     (
         "rlhf-model",
         &["rlhf-graph", "rlhf-checkpoint", "rlhf-plan", "rlhf-kernels", "rlhf-comm", "rlhf-base", "rlhf-image"],
@@ -37,6 +38,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-model",
             "rlhf-graph",
             "rlhf-checkpoint",
+            "rlhf-formats",
             "rlhf-plan",
             "rlhf-kernels",
             "rlhf-comm",
@@ -53,6 +55,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &[
             "rlhf-lang",
             "rlhf-checkpoint",
+            "rlhf-formats",
             "rlhf-plan",
             "rlhf-base",
             "rlhf-image",
@@ -69,6 +72,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-shipped",
             "rlhf-stdlib",
             "rlhf-checkpoint",
+            "rlhf-formats",
             "rlhf-plan",
             "rlhf-reports",
             "rlhf-base",
@@ -85,6 +89,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &[
             "rlhf-lang",
             "rlhf-checkpoint",
+            "rlhf-formats",
             "rlhf-plan",
             "rlhf-reports",
             "rlhf-hub",
@@ -274,7 +279,9 @@ fn every_module_has_a_doc_comment() {
 fn pure_crates_do_no_io() {
     let words =
         ["std::fs", "std::env", "std::net", "std::time", "std::thread", "std::process", "println!", "eprintln!"];
-    for folder in ["lang/src", "lang/graph/src", "interpreter/plan/src", "interpreter/reports/src"] {
+    for folder in
+        ["lang/src", "lang/graph/src", "interpreter/formats/src", "interpreter/plan/src", "interpreter/reports/src"]
+    {
         let violations = find_uses(folder, &words);
         assert!(violations.is_empty(), "{violations:#?}");
     }

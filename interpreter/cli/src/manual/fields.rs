@@ -81,7 +81,7 @@ fn manual_documents_every_sample_field() {
 
 #[test]
 fn manual_documents_every_evaluation_row_field() {
-    assert_rows("eval-rows", &fields("interpreter/plan/src/eval_row.rs", &["EvalRow"]));
+    assert_rows("eval-rows", &fields("interpreter/formats/src/eval_row.rs", &["EvalRow"]));
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn manual_documents_every_field_of_the_per_rank_counters() {
 
 #[test]
 fn manual_documents_every_doctor_field() {
-    let names = fields("interpreter/plan/src/doctor.rs", &["System", "Finding"]);
+    let names = fields("interpreter/formats/src/doctor.rs", &["System", "Finding"]);
     assert_rows("Checks as JSON", &names);
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, secrets};
 use rlhf_check::{Extent, Scripts, Session};
+use rlhf_formats::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
@@ -16,7 +17,6 @@ use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
-use rlhf_plan::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_workers::python;
 use serde::Serialize;
 

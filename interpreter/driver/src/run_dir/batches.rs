@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_base::untrusted;
-use rlhf_plan::batch_record::BatchRecord;
+use rlhf_formats::batch_record::BatchRecord;
 
 use crate::{Error, Result};
 

@@ -183,7 +183,7 @@ impl RunDir {
             run.base = trained.and_then(|name| base_checkpoint(&graph, name));
         }
 
-        run.first_row = self.json(rlhf_plan::shown_row::FIRST_ROW).unwrap_or_default();
+        run.first_row = self.json(rlhf_formats::shown_row::FIRST_ROW).unwrap_or_default();
         run.scores = self.scores();
         run.diagnostics = self.diagnostics();
 

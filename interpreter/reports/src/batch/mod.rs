@@ -7,9 +7,9 @@
 mod page;
 mod text;
 
+use rlhf_formats::batch_record::{BatchRecord, RecordedResponse, RecordedRollout, RecordedValue, ValueKind, as_number};
 use rlhf_graph::Elem;
 use rlhf_graph::display::{abridged, number};
-use rlhf_plan::batch_record::{BatchRecord, RecordedResponse, RecordedRollout, RecordedValue, ValueKind, as_number};
 use serde_json::Value as Json;
 
 pub(crate) use page::sections;

@@ -5,9 +5,9 @@
 //! A group is the responses of a rollout to one row of the data. A shade is one value at one token, scaled to the range
 //! from -1 to 1.
 
+use rlhf_formats::batch_record::{BatchRecord, RecordedResponse, RecordedRollout, ValueKind, as_number};
 use rlhf_graph::display::markup::escaped;
 use rlhf_graph::display::number;
-use rlhf_plan::batch_record::{BatchRecord, RecordedResponse, RecordedRollout, ValueKind, as_number};
 
 use super::{Column, Group, MEANS, PUSH, TERM_HEADS, element_text, is_numeric, remarks, term_rows, title};
 use crate::document::{prose, section, table};

@@ -1,7 +1,7 @@
 //! A recorded batch for the terminal: the loss, and one group of each rollout.
 
+use rlhf_formats::batch_record::BatchRecord;
 use rlhf_graph::display::abridged;
-use rlhf_plan::batch_record::BatchRecord;
 
 use super::{Group, MEANS, PUSH, TERM_HEADS, remarks, term_rows, title};
 

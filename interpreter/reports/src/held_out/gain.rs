@@ -5,8 +5,8 @@
 use std::collections::HashMap;
 use std::fmt;
 
+use rlhf_formats::eval_row::{EvalRow, by_prompt, standard_error};
 use rlhf_graph::display::number::{count, metric, number};
-use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
 
 use crate::metrics::{Direction, direction};
 

@@ -10,7 +10,7 @@ mod terminal;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rlhf_plan::eval_row::EvalRow;
+use rlhf_formats::eval_row::EvalRow;
 
 use crate::metrics::{self, Direction, Phase};
 use crate::run::Run;

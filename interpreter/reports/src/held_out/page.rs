@@ -1,8 +1,8 @@
 //! The held-out gain at the top of a run's page, and the section with prompts before and after.
 
+use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::display::markup::escaped;
 use rlhf_graph::display::number::{count, metric};
-use rlhf_plan::eval_row::EvalRow;
 use serde::Deserialize;
 
 use super::{Examples, Gain, HeldOut};

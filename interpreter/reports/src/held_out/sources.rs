@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::display::markup::escaped;
-use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::Report;
 
 use super::Gain;

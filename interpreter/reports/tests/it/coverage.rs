@@ -1,6 +1,6 @@
 //! How often the interval of a held-out gain holds zero, in simulated runs without a true gain.
 
-use rlhf_plan::eval_row::EvalRow;
+use rlhf_formats::eval_row::EvalRow;
 use rlhf_plan::job::Report;
 use rlhf_reports::{Gain, HeldOut, Run};
 

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rlhf_base::disk;
+use rlhf_formats::doctor::{DoctorJob, Finding, Verdict};
 use rlhf_graph::Dtype;
 use rlhf_kernels::{cuda, philox};
-use rlhf_plan::doctor::{DoctorJob, Finding, Verdict};
 use rustix::fs::{FlockOperation, flock};
 
 use super::system;

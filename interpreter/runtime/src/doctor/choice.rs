@@ -3,10 +3,10 @@
 use std::env;
 
 use rlhf_comm::{Combine, World};
+use rlhf_formats::doctor::{self, DoctorJob, Fallbacks, Reason};
 use rlhf_graph::ModelId;
 use rlhf_graph::diag::Code;
 use rlhf_kernels::FastPath;
-use rlhf_plan::doctor::{self, DoctorJob, Fallbacks, Reason};
 use rlhf_plan::estimate::work;
 use rlhf_plan::job::{Event, Job};
 use tch::{Device, Tensor};

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_formats::doctor::{self, Fallbacks, Finding, Reason, Verdict};
 use rlhf_graph::diag::Code;
 use rlhf_kernels::FastPath;
-use rlhf_plan::doctor::{self, Fallbacks, Finding, Reason, Verdict};
 use rlhf_plan::job::{Event, Job};
 
 use super::choice::is_checked;

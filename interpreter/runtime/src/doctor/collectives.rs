@@ -4,8 +4,8 @@ use std::env;
 use std::time::{Duration, Instant};
 
 use rlhf_comm::Combine;
+use rlhf_formats::doctor::{DoctorJob, Finding, Verdict};
 use rlhf_kernels::FastPath;
-use rlhf_plan::doctor::{DoctorJob, Finding, Verdict};
 use rlhf_plan::job::{DeviceType, Event, RankArgs};
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};

@@ -15,7 +15,7 @@ mod system;
 mod trial;
 mod worker;
 
-use rlhf_plan::doctor::DoctorJob;
+use rlhf_formats::doctor::DoctorJob;
 use rlhf_plan::job::{DeviceType, Event};
 
 use crate::events::emit;

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use rlhf_base::progress;
-use rlhf_plan::doctor::{DoctorJob, Finding, HANG_SECONDS};
+use rlhf_formats::doctor::{DoctorJob, Finding, HANG_SECONDS};
 use rlhf_plan::job::Event;
 use serde::Serialize;
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_comm::nccl::SYMMETRIC_BYTES;
 use rlhf_comm::{Combine, Group, World};
+use rlhf_formats::doctor::{Finding, Verdict};
 use rlhf_kernels::cuda::{self, CudaGraph};
-use rlhf_plan::doctor::{Finding, Verdict};
 use tch::{Device, Kind, Tensor};
 
 use super::subject::is_emulated;

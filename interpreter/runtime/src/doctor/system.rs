@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use rlhf_formats::doctor::System;
 use rlhf_kernels::cuda;
-use rlhf_plan::doctor::System;
 
 /// Describes this machine. Allocates no GPU memory.
 pub fn system() -> System {

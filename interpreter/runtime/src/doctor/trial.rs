@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::progress;
 use rlhf_comm::{Control, Group, gloo};
-use rlhf_plan::doctor::{Finding, HANG_SECONDS, Verdict};
+use rlhf_formats::doctor::{Finding, HANG_SECONDS, Verdict};
 use rlhf_plan::job::{Event, Job, RankArgs};
 
 use super::cache::TrialCache;

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::Instant;
 
+use rlhf_formats::doctor::{self, DoctorJob, Finding, Verdict};
 use rlhf_kernels::{FastPath, cuda};
-use rlhf_plan::doctor::{self, DoctorJob, Finding, Verdict};
 use rlhf_plan::job::Event;
 use tch::{Device, Kind, Tensor};
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use rlhf_base::secrets;
+use rlhf_formats::batch_record::{BatchRecord, OmittedValue, RecordedValue, ValueKind};
 use rlhf_graph::{AxisId, Elem, ExprRef, Graph, NodeKind, Reduce, RolloutId};
-use rlhf_plan::batch_record::{BatchRecord, OmittedValue, RecordedValue, ValueKind};
 use rlhf_plan::needs::source_rollouts;
 use serde_json::Value as Json;
 

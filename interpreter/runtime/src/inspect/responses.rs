@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use rlhf_base::secrets::blank_known;
+use rlhf_formats::batch_record::{RecordedResponse, RecordedRollout};
 use rlhf_graph::display::abridged;
 use rlhf_graph::{AxisId, RolloutId};
-use rlhf_plan::batch_record::{RecordedResponse, RecordedRollout};
 use rlhf_text::Tokenizer;
 
 use crate::fault::Result;

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 
 use rlhf_base::secrets;
 use rlhf_comm::Combine;
+use rlhf_formats::batch_record::{OmittedValue, RecordedTerm, ValueKind};
 use rlhf_graph::display::abridged;
 use rlhf_graph::{
     AxisId, BoundValue, Const, Elem, ExprRef, ForwardOutput, Graph, ModelId, NodeKind, Op, RolloutId, Scope, StateId,
     ValueId,
 };
-use rlhf_plan::batch_record::{OmittedValue, RecordedTerm, ValueKind};
 use tch::{Kind, Tensor};
 
 use super::{Failure, InspectedBatch, InspectedUpdate};

@@ -38,10 +38,10 @@ use std::time::{Duration, Instant};
 
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
+use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::ModelId;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::estimate::lengths::RunLengths;
-use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::Report;
 use rlhf_plan::program::CopyId;
 

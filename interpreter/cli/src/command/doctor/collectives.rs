@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Target};
 use rlhf_driver::{Error, Result};
-use rlhf_plan::doctor::{DoctorJob, Finding, HANG_SECONDS, Verdict};
+use rlhf_formats::doctor::{DoctorJob, Finding, HANG_SECONDS, Verdict};
 use rlhf_plan::job::{Event, JOB};
 
 use crate::signals;

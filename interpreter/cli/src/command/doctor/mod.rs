@@ -10,8 +10,8 @@ use rlhf_driver::hardware::{gpus, machine};
 use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
+use rlhf_formats::doctor::{self, DoctorJob, Finding, System, Verdict};
 use rlhf_lang::graph::Dtype;
-use rlhf_plan::doctor::{self, DoctorJob, Finding, System, Verdict};
 use rlhf_plan::job::{DeviceType, Event};
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! The report of `rlhf doctor` as Markdown, which reads in a terminal and in a bug report alike.
 
+use rlhf_formats::doctor::{Fallbacks, Finding, System, Verdict};
 use rlhf_lang::display::number;
-use rlhf_plan::doctor::{Fallbacks, Finding, System, Verdict};
 use rlhf_plan::job::DeviceType;
 
 const COLUMNS: [&str; 7] = ["check", "model", "verdict", "error", "µs", "fallback µs", "GB/s"];

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use rlhf_driver::run_dir::batches;
 use rlhf_driver::{Program, Result, RunDir};
+use rlhf_formats::batch_record::{BatchRecord, RecordedResponse, RecordedValue, ValueKind, as_number};
 use rlhf_lang::expression::{Expression, InputValue};
 use rlhf_lang::graph::{Elem, ValueId};
-use rlhf_plan::batch_record::{BatchRecord, RecordedResponse, RecordedValue, ValueKind, as_number};
 use serde_json::{Value, json};
 
 use crate::args::Eval;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use rlhf_comm::Combine;
+use rlhf_formats::eval_row::{EvalRow, by_prompt, standard_error};
 use rlhf_graph::{AxisId, ExprRef, Graph, Metric, NodeKind, Scope};
-use rlhf_plan::eval_row::{EvalRow, by_prompt, standard_error};
 use tch::Tensor;
 
 use super::error_formulas::{Formulas, StandardError};

@@ -14,10 +14,10 @@ use std::io;
 use std::path::Path;
 
 use rlhf_base::{disk, eval_rows, secrets, untrusted};
+use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::display::abridged;
 use rlhf_graph::{AxisId, DATA_SOURCE, DataId, Elem, ExprRef, Graph, NodeKind, Scope};
 use rlhf_image::reference;
-use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::{BEST, LineStamp, SCORE};
 use rlhf_text::{as_text, big_integers};
 use serde_json::Value as Json;

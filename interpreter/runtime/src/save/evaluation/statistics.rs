@@ -1,8 +1,8 @@
 //! The figures of an evaluation that follow from its rows: means by source, and pass@k.
 
 use indexmap::{IndexMap, IndexSet};
+use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::Metric;
-use rlhf_plan::eval_row::EvalRow;
 use rlhf_plan::job::Report;
 
 use super::row_means;

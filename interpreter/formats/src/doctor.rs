@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use rlhf_graph::Dtype;
 use serde::{Deserialize, Serialize};
 
-use crate::job::DeviceType;
+use crate::device::DeviceType;
 
 /// Seconds after which a check counts as hung. The first launch of a kernel includes its compilation.
 pub const HANG_SECONDS: u64 = 60;

@@ -1,0 +1,12 @@
+//! What rlhf stores in a run directory or sends between its processes.
+//!
+//! Pure: no files, no clock, no libtorch. A format that holds a plan or a measurement, such as the job of a run and the events of
+//! a rank, is in `rlhf-plan`.
+//!
+//! The profile `quick` does not optimise this crate, so a loop over the bytes of a file does not belong here.
+
+pub mod batch_record;
+pub mod device;
+pub mod doctor;
+pub mod eval_row;
+pub mod shown_row;
