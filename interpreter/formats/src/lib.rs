@@ -9,4 +9,7 @@ pub mod batch_record;
 pub mod device;
 pub mod doctor;
 pub mod eval_row;
+pub mod metrics;
+pub mod requests;
+pub mod run_files;
 pub mod shown_row;

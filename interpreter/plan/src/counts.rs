@@ -5,6 +5,8 @@ use std::ops::{AddAssign, Sub};
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
+pub use rlhf_formats::metrics::CallTokens;
+
 /// The key in [`RankCounts::calls`] of connecting and loading.
 pub const START: &str = "start";
 /// The key in [`RankCounts::calls`] of the work between calls: reports and agreements.
@@ -39,15 +41,6 @@ pub struct Counts {
     /// Tokens that went through the rank's layers in forward passes, prefills and decode steps, after all sharing.
     #[serde(default)]
     pub computed_tokens: u64,
-}
-
-/// The tokens of a model call in one iteration, over all ranks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallTokens {
-    /// Every response with its own copy of the prompt, once per epoch of a `train`.
-    pub batch: u64,
-    /// The tokens that went through the model. Recomputed activations do not count again.
-    pub computed: u64,
 }
 
 /// The counts of one rank since the run last started or resumed.

@@ -1,4 +1,4 @@
-//! The protocol between the command line and its ranks, and the file names of a run directory.
+//! The protocol between the command line and its ranks: the job of a run, and the events of a rank.
 //!
 //! A rank is started with the path of a [`Job`] as JSON. It writes one [`Event`] per line on standard output and leaves
 //! standard error to libraries. The line `stop` on its standard input, or EOF, ends the run: calls that have changed no model
@@ -11,13 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use indexmap::IndexMap;
 use rlhf_formats::doctor::{Fallbacks, Finding, System};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Dtype, Graph, Rounding};
 use serde::{Deserialize, Serialize};
 
-use crate::counts::CallTokens;
 use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
 use crate::logits::LogitsExchange;
@@ -25,7 +23,11 @@ use crate::memory_sizes::ReducedSizes;
 use crate::micro_batch::Ceilings;
 use crate::placement::Placement;
 
+// The parts of the protocol that hold nothing of a plan.
 pub use rlhf_formats::device::DeviceType;
+pub use rlhf_formats::metrics::{FAILED, MetricsLine, Report, STANDARD_ERROR, failing_reward, is_shown};
+pub use rlhf_formats::requests::{ChatJob, EvalJob, ExportJob, ProfileJob, RankArgs};
+pub use rlhf_formats::run_files::*;
 
 /// Everything a rank needs to run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -210,76 +212,9 @@ pub enum Criterion {
     Min(String),
 }
 
-/// The folder in a run directory with the models that were evaluated best.
-pub const BEST: &str = "checkpoint-best";
-/// Name prefix of the folders that were [`BEST`] under an earlier measure.
-pub const EARLIER_BEST: &str = "checkpoint-best-earlier";
-/// The file in [`BEST`] with its metric value and iteration.
-pub const SCORE: &str = "score.json";
-/// The file in a saved model's folder with the iteration after which it was saved: `{"iteration": 30}`.
-pub const ITERATION: &str = "iteration.json";
-
-/// Name prefix of kept checkpoints. No model's name has a hyphen.
-pub const KEPT: &str = "checkpoint-";
-
-/// The folder in a run directory with the resume state; a run that has done all iterations has none. No model can have this
-/// name.
-pub const RESUME: &str = "resume-state";
-
-/// The directory with the state of a complete run. It becomes [`RESUME`] if the run is extended.
-pub const END_STATE: &str = "end-state";
-
-/// The file in [`RESUME`] with everything but tensors.
-pub const STATE: &str = "state.json";
-
-/// Name prefix of directories in a run directory that are being written or removed.
-pub const STAGING: &str = ".saving-";
-
-/// The extension that a directory has while another one takes its place, on a file system that cannot exchange two names.
-pub const REPLACED: &str = "old";
-
-/// The file with the [`Job`]: in the run directory, and in [`RESUME`] as of that save.
-pub const JOB: &str = "job.json";
-/// File in a run directory with one [`MetricsLine`] per iteration and evaluation.
-pub const METRICS: &str = "metrics.jsonl";
-/// File in the directory of a branch with the [`METRICS`] of its parent and of that run's ancestors.
-pub const PARENT_METRICS: &str = "parent-metrics.jsonl";
-/// File in a run directory with the logged responses.
-pub const SAMPLES: &str = "samples.jsonl";
-/// File in a run directory with its warnings and errors.
-pub const DIAGNOSTICS: &str = "diagnostics.jsonl";
-
-/// File in a run directory that records how the run was started and how it ended.
-pub const MANIFEST: &str = "manifest.json";
-/// Copy of the program in a run directory.
-pub const PROGRAM: &str = "program.rlhf";
-/// Plan file in the directory of a multi-rank run.
-pub const PLAN: &str = "plan.rlhf";
-/// File in a run directory with the planner's forecast.
-pub const FORECAST: &str = "forecast.json";
-/// File in a run directory with the [`RunLengths`](crate::estimate::lengths::RunLengths) of its last iteration.
-pub const LENGTHS: &str = "lengths.json";
-/// Plot of the metrics in a run directory.
-pub const CURVES: &str = "curves.svg";
-/// File in a run directory with the results of `rlhf benchmark`.
-pub const BENCHMARKS: &str = "benchmarks.json";
-/// Folder in a run directory for the logs and jobs of ranks other than 0.
-pub const RANKS: &str = "ranks";
-
-/// Returns the path of a rank's standard error, relative to the run directory.
-pub fn rank_log(rank: usize) -> String {
-    match rank {
-        0 => "rank.log".into(),
-        _ => format!("{RANKS}/{rank}.log"),
-    }
-}
-
-/// Returns the path of a rank's [`RankCounts`](crate::counts::RankCounts), relative to the directory of a multi-rank run.
-pub fn rank_counts(rank: usize) -> String {
-    format!("{RANKS}/{rank}.counts.json")
-}
-
 /// The fields of a line of [`METRICS`] or [`SAMPLES`] that date it.
+///
+/// It parses whole logs, so it is in a crate that the profile `quick` optimises.
 #[derive(Debug, Deserialize)]
 pub struct LineStamp {
     /// Iteration that logged the line.
@@ -313,107 +248,6 @@ pub fn stall_warning(patience: f64) -> f64 {
 
 /// The pause between two [`Event::Alive`], in milliseconds.
 pub const HEARTBEAT_MILLIS: u64 = 500;
-
-/// Rank, world size and rendezvous address, from a rank's command line: `rlhf-rank run JOB.json --rank 1 --ranks 4 --meet
-/// 127.0.0.1:29500`. Without them the rank runs alone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RankArgs {
-    /// This rank.
-    pub rank: usize,
-    /// World size.
-    pub ranks: usize,
-    /// Rendezvous address, `host:port`: rank 0 listens there.
-    pub meet: String,
-}
-
-impl RankArgs {
-    /// The command-line arguments that encode it.
-    pub fn words(&self) -> [String; 6] {
-        let RankArgs { rank, ranks, meet } = self;
-        ["--rank", &rank.to_string(), "--ranks", &ranks.to_string(), "--meet", meet].map(str::to_string)
-    }
-
-    /// Parses [`RankArgs::words`]; `None` for no arguments.
-    pub fn read(words: &[String]) -> Result<Option<RankArgs>, String> {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let number = |text: &str| {
-            let parsed = text.parse::<usize>();
-            parsed.map_err(|_| format!("`{text}` is not a number of ranks"))
-        };
-        match words[..] {
-            [] => Ok(None),
-            ["--rank", rank, "--ranks", ranks, "--meet", meet] => {
-                Ok(Some(RankArgs { rank: number(rank)?, ranks: number(ranks)?, meet: meet.to_string() }))
-            }
-            _ => Err(format!("expected `--rank R --ranks N --meet HOST:PORT`, not `{}`", words.join(" "))),
-        }
-    }
-}
-
-/// A request to evaluate a pure expression.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct EvalJob {
-    /// Holds the expression and its inputs, which are the values of the first ids.
-    pub graph: Graph,
-    /// The expression.
-    pub root: rlhf_graph::ExprRef,
-    /// Nested lists, one per input.
-    pub inputs: Vec<serde_json::Value>,
-    /// The inputs with respect to which gradients are wanted.
-    pub grad: Vec<rlhf_graph::ValueId>,
-}
-
-/// A request to talk to a model. Each line of the rank's input is a conversation, a JSON list of messages; it answers with
-/// [`Event::Text`] and then [`Event::Answered`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ChatJob {
-    /// The checkpoint's directory.
-    pub checkpoint: String,
-    /// The directory of a PEFT adapter on it.
-    pub adapter: Option<String>,
-    /// The model's device.
-    pub device: DeviceType,
-    /// The dtype of the weights.
-    pub dtype: Dtype,
-    /// Threads of libtorch and of the kernels.
-    pub threads: usize,
-    /// Divides the logits; 0 takes the likeliest token.
-    pub temperature: f64,
-    /// Maximum tokens per answer.
-    pub max_tokens: usize,
-    /// Seeds sampling.
-    pub seed: u64,
-    /// Variables of the chat template.
-    #[serde(default)]
-    pub template_options: BTreeMap<String, serde_json::Value>,
-    /// Texts that end an answer.
-    #[serde(default)]
-    pub stop: Vec<String>,
-    /// Whether an answer ends before its stop string.
-    #[serde(default)]
-    pub excludes_stop: bool,
-}
-
-/// A request for a bf16 copy of a saved model. The rank answers with [`Event::Saved`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ExportJob {
-    /// The model's directory.
-    pub checkpoint: String,
-    /// An empty directory for the copy.
-    pub out: String,
-}
-
-/// A request to profile models on this machine. Several ranks get the same one and a [`RankArgs`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ProfileJob {
-    /// Directories with a `config.json`, each with the dtype to measure in. No weights are read.
-    pub models: Vec<(String, Dtype)>,
-    /// The device to profile.
-    #[serde(default)]
-    pub device: DeviceType,
-    /// Threads of libtorch and of the kernels.
-    pub threads: usize,
-}
 
 /// An event of a rank, one JSON object per line.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -531,97 +365,4 @@ pub enum Event {
         /// Peak resident memory, in bytes.
         peak_memory: u64,
     },
-}
-
-/// The metric `NAME/failed` of every external reward and environment: the fraction of its calls that failed.
-pub const FAILED: &str = "failed";
-
-/// The metric that is shown as the ± of `held_reward`.
-pub const STANDARD_ERROR: &str = "standard_error";
-const HELD_REWARD: &str = "held_reward";
-
-/// The `NAME` of a metric `NAME/failed`.
-pub fn failing_reward(metric: &str) -> Option<&str> {
-    metric.strip_suffix(FAILED)?.strip_suffix('/')
-}
-
-/// Whether a metric is worth showing by itself: a failure rate is not while it is 0 in all `reports`, nor is another's ±.
-pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
-    if name == STANDARD_ERROR {
-        return reports.into_iter().all(|report| report.standard_error(HELD_REWARD).is_none());
-    }
-    let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
-    failing_reward(name).is_none() || reports.into_iter().any(has_failures)
-}
-
-/// The metrics and timings of one iteration or evaluation.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Report {
-    /// Iteration, from 1; an evaluation before training has 0.
-    pub iteration: usize,
-    /// Logged values in the order of the program, then `policy.loss`, `policy.grad_norm`,
-    /// `policy.lr` of each trained model. `null` is a value that is none or not finite.
-    pub metrics: IndexMap<String, Option<f64>>,
-    /// Seconds by call.
-    pub seconds: IndexMap<String, f64>,
-    /// Total seconds.
-    pub total_seconds: f64,
-    /// Tokens that were sampled.
-    pub sampled_tokens: usize,
-    /// Response tokens of the step's `answer` calls, each counted once however many passes use it. Absent in evaluations.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub answer_tokens: u64,
-    /// Bytes of weights resharded between ranks.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub moved_bytes: u64,
-    /// Bytes of weights written or broadcast for inference servers, counted once for all servers.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub engine_bytes: u64,
-    /// Bytes in use on the GPU of rank 0 after the iteration; absent on CPUs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gpu_memory: Option<u64>,
-    /// Utilisation of rank 0's GPU during the iteration, 0 to 1; absent on CPUs and without NVML.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gpu_utilisation: Option<f64>,
-    /// The metrics of each source, if the rows have several: an evaluation's means over rows, or the step's `reward`.
-    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
-    pub sources: IndexMap<String, IndexMap<String, f64>>,
-    /// The tokens of the step's model calls, by call. Absent in evaluations.
-    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
-    pub tokens: IndexMap<String, CallTokens>,
-}
-
-impl Report {
-    /// The standard error that is logged beside a metric. Tasks log that of `held_reward`.
-    pub fn standard_error(&self, metric: &str) -> Option<f64> {
-        *self.metrics.get(STANDARD_ERROR).filter(|_| metric == HELD_REWARD && self.metrics.contains_key(metric))?
-    }
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
-}
-
-/// A line of `metrics.jsonl`.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct MetricsLine {
-    /// `step` or `eval`.
-    pub kind: String,
-    #[serde(flatten)]
-    pub report: Report,
-}
-
-impl MetricsLine {
-    /// The reports in the lines of a file. Unreadable lines are skipped: a run that was killed leaves half of one.
-    pub fn steps_and_evals(lines: impl IntoIterator<Item = impl AsRef<str>>) -> (Vec<Report>, Vec<Report>) {
-        let (mut steps, mut evals) = (vec![], vec![]);
-        for line in lines {
-            match serde_json::from_str(line.as_ref()) {
-                Ok(MetricsLine { kind, report }) if kind == "eval" => evals.push(report),
-                Ok(MetricsLine { report, .. }) => steps.push(report),
-                Err(_) => {}
-            }
-        }
-        (steps, evals)
-    }
 }

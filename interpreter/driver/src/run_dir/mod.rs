@@ -1,4 +1,4 @@
-//! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_plan::job`] names its files.
+//! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_formats::run_files`] names its files.
 
 pub mod batches;
 pub mod branch_point;
