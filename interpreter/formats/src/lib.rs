@@ -13,3 +13,4 @@ pub mod metrics;
 pub mod requests;
 pub mod run_files;
 pub mod shown_row;
+pub mod versions;

@@ -11,11 +11,10 @@
 //! | `labels` | a list of places, each with its `text`; the first is the one above |
 //! | `fix` | null, or an object of a `title` and of `edits`: places, each with the `text` to put there |
 
+use rlhf_formats::versions;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::{Sources, Span};
 use serde_json::{Value, json};
-
-const FORMAT_VERSION: u32 = 1;
 
 /// Converts a diagnostic to the object above.
 pub fn object(sources: &Sources, diagnostic: &Diagnostic) -> Value {
@@ -27,7 +26,7 @@ pub fn object(sources: &Sources, diagnostic: &Diagnostic) -> Value {
     });
     joined([
         json!({
-            "format_version": FORMAT_VERSION,
+            "format_version": versions::JSON_DIAGNOSTICS,
             "code": diagnostic.code,
             "level": diagnostic.level,
             "message": diagnostic.message,

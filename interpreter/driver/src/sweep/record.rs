@@ -5,6 +5,7 @@ use std::path::{Component, Path};
 
 use indexmap::IndexMap;
 use rlhf_base::{disk, secrets, untrusted};
+use rlhf_formats::versions;
 use rlhf_lang::graph::Const;
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +15,6 @@ use crate::{Error, Result};
 
 /// Name of the file.
 pub const RECORD: &str = "sweep.json";
-
-const FORMAT_VERSION: u32 = 1;
 
 /// Prefix of the name of a run's directory.
 const SEED: &str = "seed-";
@@ -115,7 +114,7 @@ impl Record {
         }
 
         Record {
-            format_version: FORMAT_VERSION,
+            format_version: versions::SWEEP_RECORD,
             program: program.into(),
             notices,
             seeds,
@@ -156,9 +155,12 @@ impl Record {
 
         let is_inside =
             |variant: &Variant| Path::new(&variant.dir).components().all(|part| matches!(part, Component::Normal(_)));
-        if record.format_version != FORMAT_VERSION {
+        if record.format_version != versions::SWEEP_RECORD {
             let version = record.format_version;
-            Err(unreadable(format!("it has format {version}, and this version of rlhf reads {FORMAT_VERSION}")))
+            Err(unreadable(format!(
+                "it has format {version}, and this version of rlhf reads {}",
+                versions::SWEEP_RECORD
+            )))
         } else if record.variants.len().saturating_mul(record.seeds.len()) > MAX_RUNS {
             Err(unreadable(format!("it has more than {MAX_RUNS} runs")))
         } else if !record.variants.iter().chain(&record.earlier).all(is_inside) {

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use indexmap::IndexMap;
+use rlhf_formats::versions;
 use rlhf_plan::job::CURVES;
 use rlhf_reports::{Phase, Run, Sweep, Variant, short_name};
 use serde_json::{Value, json};
@@ -11,8 +12,6 @@ use serde_json::{Value, json};
 use super::RunState;
 use super::record::{self, RECORD, Record};
 use crate::{DeviceType, Result, RunDir};
-
-const FORMAT_VERSION: u32 = 1;
 
 /// Maximum number of failure messages on the page; the summary has all.
 const MAX_SHOWN_FAILURES: usize = 8;
@@ -107,7 +106,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
     let counts = counts.map(|(count, reason)| format!("Left out, {reason}: {count} of {total} runs."));
     let notices = record.notices.into_iter().chain(mixed_devices(&variants, &cpu_run_counts));
     Ok(SweepReport {
-        summary: json!({ "format_version": FORMAT_VERSION, "program": record.program, "variants": summaries }),
+        summary: json!({ "format_version": versions::SWEEP_SUMMARY, "program": record.program, "variants": summaries }),
         results: Sweep {
             program: record.program,
             programs,

@@ -12,8 +12,8 @@ use crate::estimate::simulate::{self, Call, Calls, Occupancy};
 use crate::estimate::work::Work;
 use crate::placement::Placement;
 
-/// Version of the JSON form of [`Forecast`]; it grows when readers must change.
-pub const FORMAT_VERSION: u32 = 1;
+/// Version of the JSON form of [`Forecast`].
+pub const FORMAT_VERSION: u32 = rlhf_formats::versions::FORECAST;
 
 /// The range of a GPU forecast, as factors of its estimate. Most of the published steps of `bench/yardstick` lie within it.
 pub const RANGE: [f64; 2] = [0.7, 1.6];

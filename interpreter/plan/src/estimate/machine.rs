@@ -6,8 +6,8 @@ use crate::estimate::cluster::{Cluster, DeviceSpec, Link};
 use crate::estimate::profile::{Point, Profile};
 use crate::layout::MAX_DEVICES;
 
-/// Version of the JSON form of [`Machine`]; it grows when readers must change.
-pub const FORMAT_VERSION: u32 = 1;
+/// Version of the JSON form of [`Machine`].
+pub const FORMAT_VERSION: u32 = rlhf_formats::versions::MACHINE_PROFILE;
 
 /// A profiled machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -12,6 +12,7 @@ use std::path::Path;
 
 use rlhf_base::save_index::SaveIndex;
 use rlhf_data::{Split, Table};
+use rlhf_formats::versions;
 use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, Scope, StateId};
 use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::STATE;
@@ -28,9 +29,6 @@ use crate::model::{Buffer, Model, ModelPart};
 use crate::ranks::{LocalCopy, WeightCopies};
 use crate::setup::step_load;
 use crate::value::{Data, Value};
-
-/// The version of the format. Increase it when an older reader would misread a new state.
-const FORMAT_VERSION: u32 = 7;
 
 /// The contents of `state.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -163,7 +161,7 @@ impl ResumeState {
                 let batch = state.former_reading(name).map_or(batch, |former| former.batch);
                 state.cursors.insert(name.clone(), state.iteration * batch);
             }
-        } else if !(2..=FORMAT_VERSION).contains(&state.format_version) {
+        } else if !(2..=versions::RESUME_STATE).contains(&state.format_version) {
             return Err(unreadable("another version of rlhf wrote it".into()));
         }
         state.drop_uninherited();
@@ -240,7 +238,7 @@ impl Saver<'_> {
         });
 
         Ok(ResumeState {
-            format_version: FORMAT_VERSION,
+            format_version: versions::RESUME_STATE,
             iteration,
             evaluated: self.is_evaluated(iteration),
             scheduled: Some(self.setup.scheduled),

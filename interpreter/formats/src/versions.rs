@@ -1,0 +1,21 @@
+//! The current version of every format that has one, which is stored as `format_version`.
+//!
+//! Increase a version when an older reader would misread the new form. The reader of a format handles its older versions.
+
+/// `state.json` and the other files of a resume state.
+pub const RESUME_STATE: u32 = 7;
+
+/// The planner's forecast, as in `forecast.json`.
+pub const FORECAST: u32 = 1;
+
+/// The profile of a machine, which `rlhf profile` writes.
+pub const MACHINE_PROFILE: u32 = 1;
+
+/// `sweep.json`, from which a sweep is resumed.
+pub const SWEEP_RECORD: u32 = 1;
+
+/// The summary of a sweep's variants.
+pub const SWEEP_SUMMARY: u32 = 1;
+
+/// The diagnostics that the command line prints as JSON.
+pub const JSON_DIAGNOSTICS: u32 = 1;
