@@ -338,7 +338,8 @@ impl VocabularyReduction {
                         Reduce::Max => x.amax(1, false),
                         Reduce::Min => x.amin(1, false),
                         Reduce::Mean => x.mean_dim(1, false, None),
-                        _ => x.sum_dim_intlist(1, false, None),
+                        Reduce::Sum => x.sum_dim_intlist(1, false, None),
+                        _ => return Err(Fault::internal(format!("{op:?} is not evaluated over the vocabulary"))),
                     });
                 }
                 Op::Likeliest(axis) => {

@@ -161,7 +161,7 @@ impl Sema<'_> {
         }
 
         let mut slots = vec![required("x"), optional("axes")];
-        if matches!(op, Reduce::Std | Reduce::Var) {
+        if op.properties().is_spread {
             slots.push(label("biased"));
         }
         if op != Reduce::Argmax {

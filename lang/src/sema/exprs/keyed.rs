@@ -22,7 +22,7 @@ impl Sema<'_> {
         env: &mut Env,
     ) -> Option<ExprRef> {
         let name = callee.text.as_str();
-        if matches!(op, Reduce::Argmax | Reduce::Quantile) {
+        if !op.properties().takes_key {
             let error = Diagnostic::error(Code::WrongArguments, span, format!("`{name}` takes no key"));
             return self.fail(
                 error.help(
@@ -32,7 +32,7 @@ impl Sema<'_> {
         }
 
         let mut slots = vec![required("x"), optional("axes"), label("by"), label("upto")];
-        if matches!(op, Reduce::Std | Reduce::Var) {
+        if op.properties().is_spread {
             slots.push(label("biased"));
         }
         let matched = self.arguments(callee, args, &slots)?;

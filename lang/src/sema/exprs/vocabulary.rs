@@ -66,7 +66,7 @@ impl Sema<'_> {
     }
 
     pub(crate) fn over_vocabulary(&mut self, op: Reduce, x: ExprRef, elem: Elem, span: Span) -> Option<ExprRef> {
-        if !matches!(op, Reduce::Sum | Reduce::Mean | Reduce::Min | Reduce::Max) {
+        if !op.properties().takes_vocabulary {
             let error = Diagnostic::error(
                 Code::WrongKindOfAxis,
                 span,
