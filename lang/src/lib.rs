@@ -19,6 +19,7 @@ pub mod plan;
 pub mod reference;
 mod sema;
 pub mod settings;
+mod spelling;
 pub mod syntax;
 
 pub use compile::{Compiled, Expression, Input, Request, compile, compile_expression};

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Placed};
+use crate::spelling::nearest;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis.placed().filter_map(|call| unknown_call(analysis, call)).collect()
@@ -23,13 +24,11 @@ fn unknown_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
         format!("`place` names `{}`; this program has `{}`", call.name, names.join("`, `")),
     );
 
-    let nearest =
-        names.iter().map(|n| (strsim::osa_distance(n, &call.name), *n)).min().filter(|(distance, _)| *distance <= 2);
-    Some(match nearest {
-        Some((_, nearest)) if !nearest.starts_with("train ") && !call.name.starts_with("train ") => diagnostic
+    Some(match nearest(&call.name, names.into_iter()) {
+        Some(nearest) if !nearest.starts_with("train ") && !call.name.starts_with("train ") => diagnostic
             .help(format!("a similar one: `{nearest}`"))
             .guess(format!("use `{nearest}`"), vec![(call.name_span, nearest.into())]),
-        Some((_, nearest)) => diagnostic.help(format!("a similar one: `{nearest}`")),
+        Some(nearest) => diagnostic.help(format!("a similar one: `{nearest}`")),
         None => diagnostic.help("a call is named after its binding"),
     })
 }

@@ -7,10 +7,11 @@
 use super::explain::{Failure, Piece, is_punct, shown};
 use super::grammar::Rule;
 use super::python;
-use super::split::{FOREIGN, ITEMS, STATEMENTS, balance, near};
+use super::split::{FOREIGN, ITEMS, STATEMENTS, balance};
 use super::tokens::{TokenKind, Tokens};
 use crate::diag::{Code, Diagnostic};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 fn error(span: Span, message: impl Into<String>) -> Diagnostic {
     Diagnostic::error(Code::Syntax, span, message)
@@ -473,7 +474,7 @@ pub(crate) fn unknown_item(tokens: &Tokens, start: usize, end: usize) -> Diagnos
     let is_statement = STATEMENTS.contains(&word) || (tokens.is_name(start) && tokens.at(start + 1) == "=");
 
     if tokens.at(start + 1) != "="
-        && let Some(similar) = near(word, &ITEMS)
+        && let Some(similar) = nearest(word, ITEMS.into_iter())
     {
         let diagnostic =
             error(here, format!("`{word}` does not start a declaration")).help(format!("similar: `{similar}`"));
@@ -553,7 +554,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Di
         return error(here, "there is no `maximize`: a loss is always minimized")
             .help("to maximize an objective, negate it: `minimize -…`");
     }
-    let similar = near(word, &STATEMENTS).or(match word {
+    let similar = nearest(word, STATEMENTS.into_iter()).or(match word {
         "minimise" | "loss" | "min" => Some("minimize"),
         _ => None,
     });

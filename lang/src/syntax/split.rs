@@ -4,6 +4,7 @@
 //! missing bracket in one statement never swallows the next one.
 
 use super::tokens::Tokens;
+use crate::spelling::nearest;
 
 /// Words that begin an item.
 pub(crate) const ITEMS: [&str; 11] =
@@ -76,7 +77,7 @@ fn item_starts(tokens: &Tokens, i: usize) -> bool {
             at_margin
                 && tokens.is_name(i + 1)
                 && !STATEMENTS.contains(&word)
-                && (FOREIGN.contains(&word) || near(word, &ITEMS).is_some())
+                && (FOREIGN.contains(&word) || nearest(word, ITEMS.into_iter()).is_some())
         }
     }
 }
@@ -217,21 +218,6 @@ pub(crate) fn item_end(tokens: &Tokens, first: usize, limit: usize) -> usize {
         }
     }
     limit
-}
-
-/// The candidate nearest to `word`, if it is close enough to be a typo.
-pub(crate) fn near(word: &str, candidates: &[&'static str]) -> Option<&'static str> {
-    let max_distance = match word.len() {
-        0..=2 => 0,
-        3..=4 => 1,
-        _ => 2,
-    };
-    candidates
-        .iter()
-        .map(|candidate| (strsim::damerau_levenshtein(word, candidate), *candidate))
-        .filter(|(distance, candidate)| *distance <= max_distance && *distance < candidate.len() && *distance > 0)
-        .min()
-        .map(|(_, candidate)| candidate)
 }
 
 /// Unmatched brackets of a range of tokens.

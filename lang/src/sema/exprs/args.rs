@@ -5,8 +5,9 @@ use serde_json::{Map, Value as Json, json};
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::Const;
-use crate::sema::{Env, PROGRAM, Sema, nearest};
+use crate::sema::{Env, PROGRAM, Sema};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// The largest count of iterations, epochs or rows.
 pub(crate) const MAX_ROWS: usize = 1_000_000_000;

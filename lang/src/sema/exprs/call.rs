@@ -4,8 +4,9 @@ use crate::ast::{Arg, AxisBinder, AxisPattern, Expr, Fn, Name, TypeKind};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
 use crate::sema::params::settings::SettingsBuiltin;
-use crate::sema::{CallSite, Def, Env, LocalKind, PRELUDE, Sema, Val, describe, nearest};
+use crate::sema::{CallSite, Def, Env, LocalKind, PRELUDE, Sema, Val, describe};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 use super::args::{optional, required};
 

@@ -4,8 +4,9 @@ use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Base, Dtype, Init, Lora, Model, ModelId, ModelKind, Per};
 use crate::sema::exprs::args::{label, optional, required};
-use crate::sema::{Def, Env, PROGRAM, Sema, UsedItem, Val, nearest};
+use crate::sema::{Def, Env, PROGRAM, Sema, UsedItem, Val};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// The kinds of models.
 const KINDS: [&str; 3] = ["causal", "scalar", "frozen"];

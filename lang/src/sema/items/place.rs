@@ -4,8 +4,9 @@ use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Cluster, Placed, Setting, WrittenPlan};
 use crate::sema::exprs::args::{MAX_ROWS, label, required};
-use crate::sema::{Env, Sema, nearest};
+use crate::sema::{Env, Sema};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// The maximum number of devices in a cluster or a range.
 const MAX_DEVICES: usize = 1_000_000;

@@ -7,8 +7,9 @@ use crate::graph::{
     Thoughts,
 };
 use crate::sema::exprs::args::{MAX_ROWS, MAX_TOKENS, MAX_WORKERS, label, optional, required};
-use crate::sema::{Env, Sema, nearest};
+use crate::sema::{Env, Sema};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// The sources of external rewards.
 const REWARDS: [&str; 4] = ["python", "http", "grade", "command"];

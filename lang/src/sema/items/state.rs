@@ -7,8 +7,9 @@ use crate::ast::{self, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, DataId, Elem, ExprRef, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type};
 use crate::sema::exprs::args::required;
-use crate::sema::{Def, Env, PROGRAM, Sema, UsedItem, Val, nearest};
+use crate::sema::{Def, Env, PROGRAM, Sema, UsedItem, Val};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// The right side of `next anchor = …` for a model.
 #[derive(Clone, Copy)]

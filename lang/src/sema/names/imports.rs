@@ -7,8 +7,9 @@ use crate::ast::{self, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{DataId, ModelId, RewardId, StateId};
 use crate::sema::params::settings::SettingsBuiltin;
-use crate::sema::{PROGRAM, Sema, nearest};
+use crate::sema::{PROGRAM, Sema};
 use crate::source::{Source, Span};
+use crate::spelling::nearest;
 use crate::syntax::library::Library;
 
 use super::modules::Module;

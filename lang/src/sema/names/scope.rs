@@ -3,8 +3,9 @@
 use crate::ast::{ItemKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Builtin, Const, Elem, ExprRef, Op, Scope, Type};
-use crate::sema::{Def, PRELUDE, PROGRAM, Sema, UsedItem, Val, nearest};
+use crate::sema::{Def, PRELUDE, PROGRAM, Sema, UsedItem, Val};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// Maximum number of unknown names that get a spelling suggestion.
 const MAX_SUGGESTIONS: usize = 200;

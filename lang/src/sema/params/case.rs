@@ -2,8 +2,9 @@
 
 use crate::ast::{BinaryOp, Expr, ExprKind, ItemKind, TypeKind};
 use crate::diag::{Code, Diagnostic};
-use crate::sema::{Env, PROGRAM, Sema, nearest};
+use crate::sema::{Env, PROGRAM, Sema};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 impl Sema<'_> {
     /// Warns when `param == "text"` can never be true. This reads the syntax tree, since lowering replaces a param by

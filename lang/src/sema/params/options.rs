@@ -10,7 +10,8 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{DATA_SOURCE, DataFormat};
 use crate::overrides::Override;
 use crate::sema::task::measure::MEASURE;
-use crate::sema::{Def, PROGRAM, Sema, nearest};
+use crate::sema::{Def, PROGRAM, Sema};
+use crate::spelling::nearest;
 
 /// The options of data sources. Any other name after a dataset's is a column.
 const DATA_OPTIONS: [&str; 3] = ["split", "config", "trl"];

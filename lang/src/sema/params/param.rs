@@ -4,8 +4,9 @@ use crate::ast::{self, ExprKind, ItemKind, TypeKind};
 use crate::diag::{Code, Diagnostic, Label};
 use crate::graph::{Const, Param};
 use crate::overrides::Override;
-use crate::sema::{Def, Env, PROGRAM, Sema, UsedItem, nearest};
+use crate::sema::{Def, Env, PROGRAM, Sema, UsedItem};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// The inclusive ends of a range, and its span.
 type Limits = ((Option<f64>, Option<f64>), Span);

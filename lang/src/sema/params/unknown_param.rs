@@ -4,7 +4,8 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::Param;
 use crate::overrides::Override;
 use crate::reference;
-use crate::sema::{PROGRAM, Sema, nearest};
+use crate::sema::{PROGRAM, Sema};
+use crate::spelling::nearest;
 
 /// Arguments of TRL's configurations and scripts, each with our names for it in order of preference. A name with a leading dot
 /// is an option of the trained model.

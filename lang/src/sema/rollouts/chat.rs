@@ -5,8 +5,9 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, ExprRef, Op, TextOp, Type};
 use crate::sema::exprs::args::{label, optional, required};
 use crate::sema::exprs::text::signature;
-use crate::sema::{Env, Prompt, PromptOrigin, Sema, Val, describe, nearest};
+use crate::sema::{Env, Prompt, PromptOrigin, Sema, Val, describe};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 /// Reserved labels: the parameters of `chat` and the variables that the run passes to a template. Neither they nor
 /// their misspellings are template options.

@@ -3,8 +3,9 @@
 use crate::ast::BinaryOp;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, Expr, ExprRef, Member, NodeKind, Op, Reward, RolloutId, TextOp, Type, ValueId};
-use crate::sema::{Sema, nearest};
+use crate::sema::Sema;
 use crate::source::Span;
+use crate::spelling::nearest;
 
 const MEMBERS: [(&str, Member, Elem); 19] = [
     ("text", Member::Text, Elem::Text),

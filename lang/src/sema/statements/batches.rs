@@ -4,8 +4,9 @@ use crate::ast::{self, AxisBinder, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Priority, Type};
 use crate::sema::exprs::args::MAX_ROWS;
-use crate::sema::{Batch, Def, Env, LocalKind, PROGRAM, Sema, Val, nearest};
+use crate::sema::{Batch, Def, Env, LocalKind, PROGRAM, Sema, Val};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 impl Sema<'_> {
     /// Lowers `d[B: 4] where level <= stage`. `None` if the body cannot be checked.

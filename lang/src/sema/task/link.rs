@@ -11,8 +11,9 @@ use crate::graph::Builtin;
 use crate::ide::Names;
 use crate::sema::params::options::labelled;
 use crate::sema::params::replacement::replaceable;
-use crate::sema::{Def, PROGRAM, Sema, nearest};
+use crate::sema::{Def, PROGRAM, Sema};
 use crate::source::Span;
+use crate::spelling::nearest;
 
 use super::{HELD, Task};
 

@@ -3,8 +3,9 @@
 use crate::diag::{Code, Diagnostic};
 use crate::ide::{DefKind, Names};
 use crate::reference::{self, Chapter};
-use crate::sema::{PROGRAM, Sema, nearest};
+use crate::sema::{PROGRAM, Sema};
 use crate::settings::Setting;
+use crate::spelling::nearest;
 
 impl Sema<'_> {
     /// Reports each item of a user's task that neither the task nor the program names, and whose name has no meaning.
