@@ -5,6 +5,9 @@
 /// `state.json` and the other files of a resume state.
 pub const RESUME_STATE: u32 = 7;
 
+/// `manifest.json` of a run directory.
+pub const MANIFEST: u32 = 1;
+
 /// The planner's forecast, as in `forecast.json`.
 pub const FORECAST: u32 = 1;
 

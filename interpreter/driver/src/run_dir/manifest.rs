@@ -10,6 +10,7 @@ use rlhf_base::disk;
 use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::untrusted;
 use rlhf_formats::doctor::Fallbacks;
+use rlhf_formats::versions;
 use rlhf_lang::graph::{Const, Dtype, Graph, Schedule};
 use rlhf_lang::source::Source;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
@@ -141,7 +142,7 @@ impl Manifest {
         let params = || job.graph.params.iter();
         let models = job.graph.models.iter().zip(checkpoints);
         let manifest = Manifest {
-            format_version: 1,
+            format_version: versions::MANIFEST,
             program: StoredProgram {
                 name: program.stem.clone(),
                 file: program.name.clone(),
