@@ -1,4 +1,4 @@
-//! The name that a misspelled one was meant to be.
+//! Spelling suggestions for keywords and names.
 
 /// The nearest of `names` to `name`, if it is close enough to be a typo.
 pub(crate) fn nearest<'n>(name: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {

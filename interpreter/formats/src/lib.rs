@@ -1,4 +1,4 @@
-//! What rlhf stores in a run directory or sends between its processes.
+//! The formats of the files in a run directory, and of the messages between processes.
 //!
 //! Pure: no files, no clock, no libtorch. A format that holds a plan or a measurement, such as the job of a run and the events of
 //! a rank, is in `rlhf-plan`.

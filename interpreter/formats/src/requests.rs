@@ -1,4 +1,4 @@
-//! What a rank is started with, besides the job of a run: its arguments, and the requests of `eval`, `chat`, `export` and `profile`.
+//! A rank's arguments, and the requests of `eval`, `chat`, `export` and `profile`.
 //!
 //! The rank answers with the events of `rlhf_plan::job`.
 

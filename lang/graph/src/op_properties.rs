@@ -1,4 +1,4 @@
-//! What analyses may assume about each operation. No `match` here has a wildcard, so a new operation must be given its properties.
+//! The properties of operations, for analyses. No `match` here has a wildcard, so a new operation must declare its own.
 
 use super::{AxisId, Binary, Expr, ExprRef, Op, Reduce, Unary};
 

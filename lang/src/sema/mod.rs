@@ -164,7 +164,7 @@ pub(crate) struct Sema<'a> {
     pub body: Option<Body>,
     /// The `train` block being lowered.
     pub train_block: Option<TrainBlock>,
-    /// What the statements so far have logged, trained and updated.
+    /// The logged metrics, trained models and `next` statements so far.
     pub effects: Effects,
     /// The functions being inlined, and their calls.
     pub inlining: Inlining,

@@ -1,8 +1,8 @@
 //! Warnings that need a run's batches, but no model.
 //!
-//! Those about a loss (R422 to R424) evaluate expressions on the whole batch before their node runs, so their verdict does not
+//! Warnings about a loss (R422 to R424) evaluate expressions on the whole batch before their node runs, so their verdict does not
 //! depend on minibatches or layouts. The graph decides which of them exist, and most programs have none.
-//! Those about responses and rewards (R414 to R416, R418) read each finished iteration.
+//! Warnings about responses and rewards (R414 to R416, R418) read each finished iteration.
 
 mod constant_rewards;
 mod dependence;
