@@ -222,7 +222,7 @@ impl<'a> Sema<'a> {
             facts: Facts::default(),
             imported: vec![],
             overrides: vec![],
-            pending_settings: Vec::default(),
+            pending_settings: vec![],
             task: None,
             task_failed_to_load: false,
         }
