@@ -23,6 +23,7 @@ const NOT_VARIABLES: &[&str] = &[
     "CARGO_PKG_REPOSITORY",
     "CARGO_PKG_VERSION",
     "DEP_TCH_LIBTORCH_LIB",
+    "BASH_REMATCH",
     "SECONDS",
     // Settings of pip and uv that the libtorch download ignores.
     "PIP_CONSTRAINT",
