@@ -8,7 +8,6 @@ Also covered: runs that start from an adapter, PEFT's own adapters of experts, Q
 
 import json
 import re
-import subprocess
 import sys
 import tempfile
 import warnings
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from executable import succeed
 from family_parity import CONFIGS
 from family_training import DATA, PROMPT, lines, load, prepare
 from family_training import logp as logp_after
@@ -85,8 +85,7 @@ class Scene:
         self.rlhf, self.folder, self.gap = rlhf, folder, 0.0
 
     def command(self, *words):
-        done = subprocess.run([self.rlhf, *words], cwd=self.folder, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+        done = succeed(self.rlhf, *words, cwd=self.folder)
         return " ".join(word for word in (done.stdout + done.stderr).split() if word != "│")
 
     def run(self, name, start, options, *flags, lr=2e-2, rounding="stochastic"):

@@ -12,7 +12,8 @@ from typing import Any
 
 import torch
 import transformers
-from reward_models import CHATML, HEAD, ROWS, Json, start, write_model
+from executable import succeed
+from reward_models import CHATML, HEAD, RLHF, ROWS, Json, write_model
 
 USER_CODE = """
 import json
@@ -69,9 +70,7 @@ def run(name: str, cases: dict[str, str], *flags: str) -> str:
         CALL.replace("NAME", case).replace("AXIS", case.upper()).replace("ARGUMENTS", cases[case]) for case in cases
     )
     Path("p.rlhf").write_text(HEAD + PROGRAM.replace("CALLS", "".join(calls)))
-    done = start("run", "p.rlhf", "--out", name, "--threads", "1", *flags)
-    assert done.returncode == 0, done.stderr
-    return done.stderr
+    return succeed(RLHF, "run", "p.rlhf", "--out", name, "--threads", "1", *flags).stderr
 
 
 def compare(layout: str) -> None:

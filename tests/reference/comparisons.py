@@ -4,12 +4,12 @@ python tests/reference/comparisons.py RLHF interpreter/runtime/tests/fixtures
 """
 
 import json
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import numpy as np
+from executable import succeed
 from family_training import lines, prepare
 
 HEAD = 'data d = jsonl("rows.jsonl") { question: text, id: int, level: int }\nmodel policy = causal("./model")\n'
@@ -63,14 +63,7 @@ def run(rlhf, folder, program, name, *flags):
     (folder / "p.rlhf").write_text(
         (HEAD.replace('model")', 'model", optim: adamw(1e-4))') if "train" in program else HEAD) + program
     )
-    done = subprocess.run(
-        [rlhf, "run", "p.rlhf", "--out", name, "--threads", "1", *flags],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    succeed(rlhf, "run", "p.rlhf", "--out", name, "--threads", "1", *flags, cwd=folder)
     return [line["metrics"] for line in lines(folder / name / "metrics.jsonl")]
 
 

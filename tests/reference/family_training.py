@@ -8,14 +8,13 @@ trained and loaded too.
 """
 
 import json
-import os
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+from executable import succeed
 from family_parity import CONFIGS, SMALL, class_of, is_vision
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -90,9 +89,7 @@ def as_mimo(model):
 
 def run(rlhf, folder, name, program, **variables):
     (folder / f"{name}.rlhf").write_text(DATA + program)
-    command = [rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", "1"]
-    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    succeed(rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", "1", cwd=folder, **variables)
     return folder / name
 
 

@@ -8,12 +8,12 @@ the distance from transformers' f32 may be at most twice that of transformers' o
 
 import inspect
 import json
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+from executable import succeed
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 MODEL = "ibm-granite/granite-4.0-350m"
@@ -60,9 +60,7 @@ def multiply(a: int, b: int) -> int:
 def run(rlhf, folder, name, program):
     """The metrics of each iteration, and the samples."""
     (folder / f"{name}.rlhf").write_text(program.replace("MODEL", MODEL).replace("TOKENS", str(GREEDY_TOKENS)))
-    command = [rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", str(torch.get_num_threads())]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    succeed(rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", str(torch.get_num_threads()), cwd=folder)
     files = (folder / name / file for file in ("metrics.jsonl", "samples.jsonl"))
     metrics, samples = ([json.loads(line) for line in file.read_text().splitlines()] for file in files)
     return [line["metrics"] for line in metrics], samples

@@ -8,7 +8,6 @@ The tiny models have the published chat templates, from RLHF_TEMPLATES. `smolvlm
 import json
 import os
 import re
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -16,6 +15,7 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
+from executable import succeed
 from family_training import lines
 from huggingface_hub import snapshot_download
 from peft import PeftModel
@@ -166,14 +166,7 @@ class Run:
             for at in range(TOKENS)
         )
         (folder / "p.rlhf").write_text(PROGRAM.format(rows=len(rows), logs=logs, options=options, sampling=sampling))
-        done = subprocess.run(
-            [Path(sys.argv[1]).resolve(), "run", "p.rlhf", "--iterations=1", "--out", self.out, *flags],
-            cwd=folder,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
+        succeed(Path(sys.argv[1]).resolve(), "run", "p.rlhf", "--iterations=1", "--out", self.out, *flags, cwd=folder)
         self.metrics = lines(self.out / "metrics.jsonl")[0]["metrics"]
         self.responses = [json.loads((folder / f"ids-{row}.json").read_text()) for row in range(len(rows))]
 

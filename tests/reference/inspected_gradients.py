@@ -4,7 +4,6 @@ Only tokens and rewards are taken from the record. The loss, its terms and their
 """
 
 import json
-import subprocess
 import sys
 import tempfile
 from contextlib import chdir
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from executable import succeed
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "combinations"))
@@ -42,12 +42,12 @@ def main(rlhf: Path, fixtures: Path) -> None:
     Path("reward.py").write_text("def score(response):\n    return sum(response.encode()) % 7\n")
 
     # After one update the policy differs from its reference, so both terms have a gradient.
-    run = [str(rlhf), "run", "--quiet", "--threads=1"]
-    subprocess.run([*run, *RUN, f"beta={BETA}", f"group={GROUP}", "--out=run", "--iterations=1"], check=True)
+    run = ["run", "--quiet", "--threads=1"]
+    succeed(rlhf, *run, *RUN, f"beta={BETA}", f"group={GROUP}", "--out=run", "--iterations=1")
     policy, reference = (
         AutoModelForCausalLM.from_pretrained(path, dtype=torch.float64) for path in ("run/policy", "model")
     )
-    subprocess.run([*run, "--resume=run", "--iterations=2", "--inspect=2", "--ranks=3"], check=True)
+    succeed(rlhf, *run, "--resume=run", "--iterations=2", "--inspect=2", "--ranks=3")
 
     record = json.loads(Path("run/inspect-2-policy.json").read_text())
     values = {value["name"]: value["value"] for value in record["values"]}

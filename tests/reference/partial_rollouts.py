@@ -6,12 +6,12 @@
 """
 
 import itertools
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+from executable import succeed
 from family_training import DATA, PROMPT, lines, load, prepare
 from transformers.utils import logging
 
@@ -57,9 +57,8 @@ def compare(rlhf, fixture, folder, ages, layout, model, top_k):
     options = f"stale: {newest}..{oldest}" + (f", top_k: {top_k}, renormalize: true" if top_k else "")
     text = PROGRAM.format(model=model, iterations=ITERATIONS, tokens=TOKENS, group=GROUP, options=options, logs=logs)
     (folder / "p.rlhf").write_text(DATA + text)
-    command = [rlhf, "run", "p.rlhf", "--out", "run", "--threads", "1", "--layout", layout, "--keep", str(ITERATIONS)]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    flags = ["--threads", "1", "--layout", layout, "--keep", str(ITERATIONS)]
+    succeed(rlhf, "run", "p.rlhf", "--out", "run", *flags, cwd=folder)
     versions = [load(fixture), *(load(folder / f"run/checkpoint-{i}/policy") for i in range(1, ITERATIONS + 1))]
     steps = {
         line["iteration"]: line["metrics"] for line in lines(folder / "run/metrics.jsonl") if line["kind"] == "step"

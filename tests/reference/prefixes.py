@@ -3,12 +3,12 @@
 python tests/reference/prefixes.py RLHF interpreter/runtime/tests/fixtures
 """
 
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+from executable import succeed
 from family_training import ANSWER, DATA, PROMPT, lines, load, prepare
 
 PROGRAM = """
@@ -26,7 +26,7 @@ def compare(rlhf, fixture, folder, layout):
     """The largest relative difference."""
     prepare(fixture, folder)
     (folder / "p.rlhf").write_text(DATA + PROGRAM)
-    subprocess.run([rlhf, "run", "p.rlhf", "--out", "run", "--quiet", "--layout", layout], cwd=folder, check=True)
+    succeed(rlhf, "run", "p.rlhf", "--out", "run", "--quiet", "--layout", layout, cwd=folder)
     samples = lines(folder / "run/samples.jsonl")
     responses = torch.tensor([[int(word[1:]) for word in sample["response"].split()] for sample in samples])
     is_given = torch.arange(9) < 2 * torch.arange(4)[:, None]

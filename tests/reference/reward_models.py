@@ -6,7 +6,6 @@ python tests/reference/reward_models.py RLHF
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import unittest
@@ -18,6 +17,7 @@ from typing import Any
 
 import torch
 import transformers
+from executable import call, succeed
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 Json = dict[str, Any]
@@ -100,10 +100,6 @@ def render(judge: str, messages: list[Json]) -> str:
     return load(judge)[0].apply_chat_template(messages, tokenize=False)
 
 
-def start(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([RLHF, *arguments], capture_output=True, text=True, check=False)
-
-
 def write_program(judge: str, body: str, items: str = "", options: str = "") -> None:
     model = f'model judge = scalar("./{judge}", per: response{options})'
     Path("p.rlhf").write_text(
@@ -113,9 +109,7 @@ def write_program(judge: str, body: str, items: str = "", options: str = "") -> 
 
 def run(*flags: str) -> str:
     shutil.rmtree("run", ignore_errors=True)
-    done = start("run", "p.rlhf", "--out", "run", "--threads", "1", "--iterations", "1", *flags)
-    assert done.returncode == 0, done.stderr
-    return done.stderr
+    return succeed(RLHF, "run", "p.rlhf", "--out", "run", "--threads", "1", "--iterations", "1", *flags).stderr
 
 
 def lines(name: str) -> list[Json]:
@@ -261,7 +255,7 @@ class Scores(unittest.TestCase):
         index["files"][job.name] = {"bytes": job.stat().st_size, "crc32": zlib.crc32(job.read_bytes())}
         job.with_name("index.json").write_text(json.dumps(index))
 
-        done = start("run", "--resume", "run")
+        done = call(RLHF, "run", "--resume", "run")
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assert_texts("same", [render("same", chat).removesuffix("\n") for chat in written_chats()])
 
@@ -269,7 +263,7 @@ class Scores(unittest.TestCase):
         steps = 'roll = generate(policy, question)[T: ..8]\nparts = split(roll, "a")[S: ..3]\ns = score(judge, parts)\nlog s: mean(s)'
         for judge, body in ("bare", sampling()), ("other", steps):
             write_program(judge, body)
-            done = start("run", "p.rlhf")
+            done = call(RLHF, "run", "p.rlhf")
             self.assertIn("M120", done.stdout + done.stderr)
 
     def test_untrained_head_and_missing_template_warn(self) -> None:

@@ -7,13 +7,13 @@ the gradient and `policy.routing_drift` must agree, and the loss must differ fro
     python tests/reference/routing_replay.py RLHF interpreter/runtime/tests/fixtures [--all]
 """
 
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from executable import succeed
 from family_training import DATA, PROMPT, lines, load, prepare
 from torch.overrides import TorchFunctionMode
 from transformers.utils import logging
@@ -107,9 +107,7 @@ def train(rlhf, folder, case):
     (folder / "p.rlhf").write_text(DATA + PROGRAM.replace("REPLAYS", str(case.replays).lower()))
     first = ["p.rlhf", "--out", "run", "--layout", case.layout, "--keep", str(ITERATIONS), "--iterations", "2"]
     for words in first, ["--resume", "run"]:
-        command = [rlhf, "run", *words, "--threads", "1"]
-        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+        succeed(rlhf, "run", *words, "--threads", "1", cwd=folder)
 
 
 def compare(folder, replays):

@@ -6,7 +6,6 @@ python tests/reference/saved_models.py RLHF interpreter/runtime/tests/fixtures
 import json
 import re
 import shlex
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 
 import torch
 from adapter_runs import Scene
+from executable import call
 from family_training import ANSWER, DATA, END, PROMPT, load, prepare
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file, save_file
@@ -116,8 +116,8 @@ def refusals(scene: Scene) -> None:
         (["policy.lora.tokens=<|none|>"], "`<|none|>`, which is not a token"),
         (["policy.lora.tokens=w09", 'policy.lora.targets=["lm_head", "embed_tokens"]'], "the rows of all tokens"),
     ]:
-        command = [scene.rlhf, "check", "sft", "base=./model", "demos=rows.jsonl", "lora=2", *options]
-        done = subprocess.run(command, cwd=scene.folder, capture_output=True, text=True, check=False)
+        command = ["check", "sft", "base=./model", "demos=rows.jsonl", "lora=2", *options]
+        done = call(scene.rlhf, *command, cwd=scene.folder)
         assert done.returncode and expected in done.stderr, done.stderr
 
 

@@ -4,11 +4,11 @@ Usage: softmax.py RLHF
 """
 
 import json
-import subprocess
 import sys
 from collections.abc import Callable
 
 import torch
+from executable import succeed
 
 Rows = list[list[float]]
 
@@ -36,7 +36,7 @@ def compare(expression: str, reference: Callable[[torch.Tensor], torch.Tensor], 
 
     weights = [positions(row).tolist() for row in leaves]
     inputs = ["--let", f"x[B,A]={rows}", "--let", f"w[B,A]={weights}", "--grad", "x"]
-    answer = json.loads(subprocess.check_output([sys.argv[1], "eval", f"sum({expression})", *inputs]))
+    answer = json.loads(succeed(sys.argv[1], "eval", f"sum({expression})", *inputs).stdout)
 
     torch.testing.assert_close(answer["value"], expected.item(), rtol=1e-12, atol=1e-12)
     torch.testing.assert_close(answer["grad"], [row.tolist() for row in gradients], rtol=1e-12, atol=1e-12)

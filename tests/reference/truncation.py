@@ -5,13 +5,12 @@ Compared are `roll.logp`, entropies, a reference's log-probabilities and the gra
     python tests/reference/truncation.py RLHF interpreter/runtime/tests/fixtures
 """
 
-import os
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+from executable import succeed
 from family_training import DATA, PROMPT, lines, load, prepare
 from transformers import MinPLogitsWarper, TopKLogitsWarper, TopPLogitsWarper
 
@@ -58,10 +57,9 @@ def compare(rlhf, fixture, folder, filters, layout):
     prepare(fixture, folder)
     options = ", ".join(f"{name}: {value}" for name, value in filters.items())
     (folder / "p.rlhf").write_text(DATA + PROGRAM.replace("FILTERS", options))
-    command = [rlhf, "run", "p.rlhf", "--out", "run", "--threads", "1", "--layout", layout]
-    variables = os.environ | {"RLHF_TEST_SIZES": "small"}
-    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
-    assert done.returncode == 0 and "M104" not in done.stderr, done.stderr
+    flags = ["--threads", "1", "--layout", layout]
+    done = succeed(rlhf, "run", "p.rlhf", "--out", "run", *flags, cwd=folder, RLHF_TEST_SIZES="small")
+    assert "M104" not in done.stderr, done.stderr
     model, anchor, gaps = load(fixture), load(fixture), []
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-2, eps=1e-3, weight_decay=0)
     for step in lines(folder / "run/metrics.jsonl"):

@@ -7,12 +7,12 @@ Compared are losses and gradient norms of two AdamW steps and the weights after 
 
 import json
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+from executable import call, succeed
 from family_training import ANSWER, DATA, END, PROMPT, lines, load, prepare, run, words
 from tokenizers import Tokenizer
 from torch.nn.functional import kl_div
@@ -71,9 +71,8 @@ def compare(rlhf, fixture, folder, has_more, layout):
     rows = [json.dumps({"question": words(prompt), "answer": " " + words(answer)}) for prompt, answer in ROWS]
     (folder / "rows.jsonl").write_text("\n".join(rows))
     (folder / "kl.rlhf").write_text(DATA + PROGRAM.replace("LOSS", "full_kl(p, q, V)" + " + more" * has_more))
-    command = [rlhf, "run", "kl.rlhf", "--out", "run", "--threads", "1", *(["--layout", layout] if layout else [])]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    flags = ["--layout", layout] if layout else []
+    succeed(rlhf, "run", "kl.rlhf", "--out", "run", "--threads", "1", *flags, cwd=folder)
     model, gaps = load(fixture), []
     q = logp(model, [33], 0.5).detach()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-3, weight_decay=0)
@@ -104,7 +103,7 @@ def compare_with_larger_teacher(rlhf, fixtures, folder):
     # The student cannot read what the teacher may write.
     reverse = TAUGHT.replace("answer(question, answer)", "generate(teacher, question)")
     (folder / "reverse.rlhf").write_text(DATA + reverse)
-    refused = subprocess.run([rlhf, "check", "reverse.rlhf"], cwd=folder, capture_output=True, text=True, check=False)
+    refused = call(rlhf, "check", "reverse.rlhf", cwd=folder)
     assert refused.returncode == 1 and "M120" in refused.stdout + refused.stderr, refused
     expected = kl(p.log_softmax(-1), q.log_softmax(-1)).mean().item()
     return abs(lines(out / "metrics.jsonl")[0]["metrics"]["policy.loss"] / expected - 1)
