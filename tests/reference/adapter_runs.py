@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
-from executable import succeed
+from executable import read_metrics, succeed
 from family_parity import CONFIGS
-from family_training import DATA, PROMPT, lines, load, prepare
+from family_training import DATA, PROMPT, load, prepare
 from family_training import logp as logp_after
 from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file
@@ -93,8 +93,7 @@ class Scene:
         (self.folder / f"{name}.rlhf").write_text(DATA + PROGRAM.replace("START", start).replace("OPTIONS", options))
         said = self.command("run", f"{name}.rlhf", "--out", name, "--threads", "1", *flags)
         assert "R420" not in said, said
-        logged = lines(self.folder / name / "metrics.jsonl")
-        evaluations = [line["metrics"] for line in logged if line["kind"] == "eval"]
+        evaluations = read_metrics(self.folder / name, "eval")
         return Run(evaluations[0], evaluations[-1], said)
 
     def expect(self, ours, theirs):

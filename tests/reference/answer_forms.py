@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 import transformers
-from executable import succeed
+from executable import read_metrics, succeed
 from reward_models import CHATML, HEAD, RLHF, ROWS, Json, write_model
 
 USER_CODE = """
@@ -77,7 +77,7 @@ def compare(layout: str) -> None:
     warnings = run(layout, CASES, "--layout", layout)
     assert "R425" not in warnings and "D303" not in warnings, warnings
 
-    metrics = json.loads(Path(layout, "metrics.jsonl").read_text().splitlines()[0])["metrics"]
+    metrics = read_metrics(layout)[0]
     tokenizer: Any = transformers.AutoTokenizer.from_pretrained("policy")
     model: Any = transformers.AutoModelForCausalLM.from_pretrained("policy")
     for case in CASES:

@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 
 import numpy as np
-from executable import succeed
-from family_training import lines, prepare
+from executable import read_metrics, read_samples, succeed
+from family_training import prepare
 
 HEAD = 'data d = jsonl("rows.jsonl") { question: text, id: int, level: int }\nmodel policy = causal("./model")\n'
 KEYED = {"sum": np.sum, "mean": np.mean, "min": np.min, "max": np.max, "count": len, "var": np.var}
@@ -64,7 +64,7 @@ def run(rlhf, folder, program, name, *flags):
         (HEAD.replace('model")', 'model", optim: adamw(1e-4))') if "train" in program else HEAD) + program
     )
     succeed(rlhf, "run", "p.rlhf", "--out", name, "--threads", "1", *flags, cwd=folder)
-    return [line["metrics"] for line in lines(folder / name / "metrics.jsonl")]
+    return read_metrics(folder / name)
 
 
 def by_key(f, x, key):
@@ -127,7 +127,7 @@ def main(rlhf, fixtures, folder):
     for layout in ("d1", "d2"):
         steps, pool, q = run(rlhf, folder, COMPARED + logs + "}\n", layout, "--layout", layout), [], np.zeros(3)
         for iteration, step in enumerate(steps, 1):
-            for name, value in expected(iteration, lines(folder / layout / "samples.jsonl"), pool, q).items():
+            for name, value in expected(iteration, read_samples(folder / layout), pool, q).items():
                 assert np.isclose(step[name], value, rtol=1e-12), (layout, iteration, name, step[name], value)
         assert len(steps) == 4 and steps[-1]["pooled"] > 0
     for name, program in ("ahead", READ_AHEAD), ("rounds", ROUNDS):

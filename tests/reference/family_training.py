@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 import torch
-from executable import succeed
+from executable import read_metrics, read_samples, succeed
 from family_parity import CONFIGS, SMALL, class_of, is_vision
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -57,10 +57,6 @@ eval every 1 over held {
 
 def words(ids):
     return " ".join(f"w{token:02}" for token in ids if token != END)
-
-
-def lines(path):
-    return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def prepare(fixture, folder):
@@ -138,18 +134,18 @@ def compare(rlhf, fixture, folder, weight=0):
     freeze_tables(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-5, weight_decay=0)
     gaps = []
-    for step, sample in zip(lines(out / "metrics.jsonl"), lines(out / "samples.jsonl"), strict=True):
+    for step, sample in zip(read_metrics(out), read_samples(out), strict=True):
         greedy = model.generate(torch.tensor([PROMPT]), max_new_tokens=12, do_sample=False, eos_token_id=END)
         assert sample["response"] == words(greedy[0, len(PROMPT) :].tolist()), sample
         optimizer.zero_grad()
         loss = -logp(model).mean()
         uneven = balance(model) if routers(model) else torch.tensor(0.0)
         (loss + weight * uneven).backward()
-        assert ("policy.balance" in step["metrics"]) == bool(routers(model))
-        gaps.append(step["metrics"].get("policy.balance", 0) - uneven.item())
+        assert ("policy.balance" in step) == bool(routers(model))
+        gaps.append(step.get("policy.balance", 0) - uneven.item())
         norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1000).item()
         optimizer.step()
-        gaps += [step["metrics"]["policy.loss"] - loss.item(), step["metrics"]["policy.grad_norm"] / norm - 1]
+        gaps += [step["policy.loss"] - loss.item(), step["policy.grad_norm"] / norm - 1]
     assert len(gaps) == 6
     gaps.append((logp(load(out / "policy")) - logp(model)).abs().max().item())
     before, after = (load_file(of / "model.safetensors") for of in (fixture, out / "policy"))
@@ -161,7 +157,7 @@ def compare(rlhf, fixture, folder, weight=0):
         score = load(out / "judge", AutoModelForSequenceClassification)(
             torch.tensor([[*PROMPT[1:], *ANSWER, END]])
         ).logits
-        gaps.append(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - score.item())
+        gaps.append(read_metrics(out)[-1]["s"] - score.item())
     if routers(model) and not weight:
         gaps.append(compare(rlhf, fixture, folder, weight=5))
     return max(map(abs, gaps))
@@ -183,14 +179,14 @@ def compare_padded(rlhf, fixture, folder):
     texts = [question + answer + "<end>" for question, answer in pairs]
     batch = AutoTokenizer.from_pretrained(out / "judge")(texts, padding=True, return_tensors="pt")
     scores = load(out / "judge", AutoModelForSequenceClassification)(**batch).logits
-    return abs(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - scores.mean().item())
+    return abs(read_metrics(out)[-1]["s"] - scores.mean().item())
 
 
 def compare_split_groups(rlhf, fixture, folder):
     """The balance of a group whose responses fall into several micro-batches, each of which computes the prompt."""
     prepare(fixture, folder)
     outs = [run(rlhf, folder, "whole", GROUP), run(rlhf, folder, "split", GROUP, RLHF_TEST_SIZES="small")]
-    whole, split = (lines(out / "metrics.jsonl")[0]["metrics"]["policy.balance"] for out in outs)
+    whole, split = (read_metrics(out)[0]["policy.balance"] for out in outs)
     return abs(whole - split)
 
 

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 import torch
-from executable import succeed
+from executable import read_metrics, read_samples, succeed
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 MODEL = "ibm-granite/granite-4.0-350m"
@@ -61,9 +61,7 @@ def run(rlhf, folder, name, program):
     """The metrics of each iteration, and the samples."""
     (folder / f"{name}.rlhf").write_text(program.replace("MODEL", MODEL).replace("TOKENS", str(GREEDY_TOKENS)))
     succeed(rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", str(torch.get_num_threads()), cwd=folder)
-    files = (folder / name / file for file in ("metrics.jsonl", "samples.jsonl"))
-    metrics, samples = ([json.loads(line) for line in file.read_text().splitlines()] for file in files)
-    return [line["metrics"] for line in metrics], samples
+    return read_metrics(folder / name), read_samples(folder / name)
 
 
 class Reference:

@@ -15,8 +15,7 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
-from executable import succeed
-from family_training import lines
+from executable import read_metrics, succeed
 from huggingface_hub import snapshot_download
 from peft import PeftModel
 from PIL import ExifTags, Image, ImageOps
@@ -167,7 +166,7 @@ class Run:
         )
         (folder / "p.rlhf").write_text(PROGRAM.format(rows=len(rows), logs=logs, options=options, sampling=sampling))
         succeed(Path(sys.argv[1]).resolve(), "run", "p.rlhf", "--iterations=1", "--out", self.out, *flags, cwd=folder)
-        self.metrics = lines(self.out / "metrics.jsonl")[0]["metrics"]
+        self.metrics = read_metrics(self.out)[0]
         self.responses = [json.loads((folder / f"ids-{row}.json").read_text()) for row in range(len(rows))]
 
     def stored_ids(self, key, model):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from executable import succeed
+from executable import read_metrics, succeed
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "combinations"))
@@ -76,10 +76,8 @@ def main(rlhf: Path, fixtures: Path) -> None:
     # They are also the gradients that the run has applied.
     gradients = torch.autograd.grad(terms["roll.push"], list(policy.parameters()))
     norm = float(torch.nn.utils.get_total_norm(gradients))
-    steps = [
-        line for line in map(json.loads, Path("run/metrics.jsonl").read_text().splitlines()) if line["kind"] == "step"
-    ]
-    assert abs(steps[1]["metrics"]["policy.grad_norm"] / norm - 1) < 1e-4, norm
+    steps = read_metrics("run", "step")
+    assert abs(steps[1]["policy.grad_norm"] / norm - 1) < 1e-4, norm
 
 
 if __name__ == "__main__":

@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 
 import torch
-from executable import succeed
-from family_training import DATA, PROMPT, lines, load, prepare
+from executable import read_metrics, read_samples, succeed
+from family_training import DATA, PROMPT, load, prepare
 from transformers.utils import logging
 
 ITERATIONS, GROUP, TOKENS = 7, 2, 10
@@ -60,11 +60,9 @@ def compare(rlhf, fixture, folder, ages, layout, model, top_k):
     flags = ["--threads", "1", "--layout", layout, "--keep", str(ITERATIONS)]
     succeed(rlhf, "run", "p.rlhf", "--out", "run", *flags, cwd=folder)
     versions = [load(fixture), *(load(folder / f"run/checkpoint-{i}/policy") for i in range(1, ITERATIONS + 1))]
-    steps = {
-        line["iteration"]: line["metrics"] for line in lines(folder / "run/metrics.jsonl") if line["kind"] == "step"
-    }
+    steps = {step["iteration"]: step for step in read_metrics(folder / "run", "step")}
     own, others = [], []
-    for sample in lines(folder / "run/samples.jsonl"):
+    for sample in read_samples(folder / "run"):
         i, g, response = sample["iteration"], sample["sample"], [int(word[1:]) for word in sample["response"].split()]
         by_version = [scores(version, response, top_k) for version in versions]
         for t in range(TOKENS):

@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 
 import torch
-from executable import succeed
-from family_training import ANSWER, DATA, PROMPT, lines, load, prepare
+from executable import read_metrics, read_samples, succeed
+from family_training import ANSWER, DATA, PROMPT, load, prepare
 
 PROGRAM = """
 model policy = causal("./model")
@@ -27,14 +27,14 @@ def compare(rlhf, fixture, folder, layout):
     prepare(fixture, folder)
     (folder / "p.rlhf").write_text(DATA + PROGRAM)
     succeed(rlhf, "run", "p.rlhf", "--out", "run", "--quiet", "--layout", layout, cwd=folder)
-    samples = lines(folder / "run/samples.jsonl")
+    samples = read_samples(folder / "run")
     responses = torch.tensor([[int(word[1:]) for word in sample["response"].split()] for sample in samples])
     is_given = torch.arange(9) < 2 * torch.arange(4)[:, None]
     assert responses[is_given].tolist() == ANSWER[:2] + ANSWER[:4] + ANSWER[:6]
     logits = load(fixture)(torch.cat([torch.tensor([PROMPT] * 4), responses], 1)).logits[:, len(PROMPT) - 1 : -1]
     weighted = (logits / 0.7).log_softmax(-1).gather(2, responses[..., None])[..., 0] * torch.arange(1, 10)
     expected = {"given": weighted[is_given].sum().item(), "sampled": weighted[~is_given].sum().item()}
-    metrics = lines(folder / "run/metrics.jsonl")[0]["metrics"]
+    metrics = read_metrics(folder / "run")[0]
     return max(abs(metrics[name] / value - 1) for name, value in expected.items())
 
 

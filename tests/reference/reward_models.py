@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 import transformers
-from executable import call, succeed
+from executable import call, read_metrics, read_samples, succeed
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 Json = dict[str, Any]
@@ -112,10 +112,6 @@ def run(*flags: str) -> str:
     return succeed(RLHF, "run", "p.rlhf", "--out", "run", "--threads", "1", "--iterations", "1", *flags).stderr
 
 
-def lines(name: str) -> list[Json]:
-    return [json.loads(line) for line in Path("run", name).read_text().splitlines()]
-
-
 def sampling(arguments: str = "chat(question)", scoring: str = "") -> str:
     """A step whose metric weighs each score by its position, so that a permutation shows."""
     return f"""roll = generate(policy, {arguments})[G: 8, T: ..24]
@@ -128,7 +124,7 @@ def answering(column: str, limit: int = 64) -> str:
 
 
 def sampled_chats() -> list[list[Json]]:
-    return [[user(QUESTIONS[sample["row"]]), assistant(sample["response"])] for sample in lines("samples.jsonl")]
+    return [[user(QUESTIONS[sample["row"]]), assistant(sample["response"])] for sample in read_samples("run")]
 
 
 def written_chats(column: str = "messages") -> list[list[Json]]:
@@ -147,7 +143,7 @@ class Scores(unittest.TestCase):
         tokenizer, model = load(judge)
         scores = [model(torch.tensor([tokenizer.encode(text)])).logits.item() for text in texts]
         expected = sum(weight * score for weight, score in enumerate(scores, 1))
-        self.assertAlmostEqual(lines("metrics.jsonl")[-1]["metrics"]["s"], expected, delta=3e-5 * len(texts))
+        self.assertAlmostEqual(read_metrics("run")[-1]["s"], expected, delta=3e-5 * len(texts))
 
     def assert_chats(self, judge: str, chats: list[list[Json]]) -> None:
         self.assert_texts(judge, [render(judge, chat) for chat in chats])
@@ -157,7 +153,7 @@ class Scores(unittest.TestCase):
             with self.subTest(judge):
                 write_program(judge, sampling())
                 run()
-                self.assertEqual({sample["finished"] for sample in lines("samples.jsonl")}, {True, False})
+                self.assertEqual({sample["finished"] for sample in read_samples("run")}, {True, False})
                 self.assert_chats(judge, sampled_chats())
 
     def test_score_works_on_two_ranks(self) -> None:
@@ -179,7 +175,7 @@ class Scores(unittest.TestCase):
     def test_score_handles_a_multi_turn_prompt_with_a_prefilled_answer(self) -> None:
         write_program("other", sampling('talk, prefix: " a"'))
         run()
-        samples = lines("samples.jsonl")
+        samples = read_samples("run")
         self.assert_chats("other", [[*s["prompt"][:-1], assistant("well " + s["response"])] for s in samples])
 
     def test_score_accepts_another_prompt(self) -> None:
@@ -192,7 +188,7 @@ class Scores(unittest.TestCase):
         env = 'env echo() = python("echo.py:Echo", turns: 3, timeout: 60, workers: 1)'
         write_program("other", sampling('chat(question), with: echo(), stop: ["a", "b"]'), env)
         run("--layout", "d2")
-        chats = [sample["prompt"] + sample["messages"] for sample in lines("samples.jsonl")]
+        chats = [sample["prompt"] + sample["messages"] for sample in read_samples("run")]
         self.assertGreater(max(map(len, chats)), 5)
         self.assert_chats("other", [chat[:-1] if chat[-1]["role"] == "user" else chat for chat in chats])
 
@@ -201,7 +197,7 @@ class Scores(unittest.TestCase):
         env = 'env app(question: text) = agent("app.py:run", turns: 3, timeout: 60, workers: 2)'
         write_program("other", sampling("with: app(question)"), env)
         run()
-        samples = lines("samples.jsonl")
+        samples = read_samples("run")
         self.assertEqual([message["thread"] for message in samples[0]["messages"]], [0, 1, 1, 0, 0])
         self.assert_chats("other", [[*s["prompt"], s["messages"][0], *s["messages"][3:]] for s in samples])
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
-from executable import succeed
-from family_training import DATA, PROMPT, lines, load, prepare
+from executable import read_metrics, read_samples, succeed
+from family_training import DATA, PROMPT, load, prepare
 from torch.overrides import TorchFunctionMode
 from transformers.utils import logging
 
@@ -115,10 +115,10 @@ def compare(folder, replays):
     saved = [f"run/checkpoint-{i}/policy" for i in range(1, ITERATIONS + 1)]
     versions = [load(folder / name) for name in ["model", *saved]]
     batches = [[] for _ in range(ITERATIONS)]
-    for sample in lines(folder / "run/samples.jsonl"):
+    for sample in read_samples(folder / "run"):
         response = [int(word[1:]) for word in sample["response"].split()]
         batches[sample["iteration"] - 1].append((response, sampled_experts(versions, sample["iteration"], response)))
-    steps = [line["metrics"] for line in lines(folder / "run/metrics.jsonl") if line["kind"] == "step"]
+    steps = read_metrics(folder / "run", "step")
     errors = []
     effects = []
     for index, metrics in zip(range(ITERATIONS), steps, strict=True):

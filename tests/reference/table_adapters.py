@@ -13,7 +13,8 @@ from typing import Any
 
 import torch
 from adapter_runs import Scene, from_peft
-from family_training import ANSWER, DATA, END, PROMPT, SCALAR, lines, load, logp, prepare
+from executable import read_metrics
+from family_training import ANSWER, DATA, END, PROMPT, SCALAR, load, logp, prepare
 from peft import PeftModel
 from transformers import AutoModelForSequenceClassification
 
@@ -58,7 +59,7 @@ def trained_here(scene: Scene, options: str, *flags: str) -> None:
 
     (scene.folder / "probe.rlhf").write_text(DATA + PROBE.replace("OPTIONS", lora))
     scene.command("run", "probe.rlhf", "--out", "probe", "--threads", "1", *flags)
-    metrics = lines(scene.folder / "probe/metrics.jsonl")[0]["metrics"]
+    metrics = read_metrics(scene.folder / "probe")[0]
     scene.expect(metrics["apart"], 0)
 
     probabilities = adapted(torch.tensor([PROMPT + ANSWER])).logits[0, len(PROMPT) - 1 :].softmax(-1)
@@ -87,7 +88,7 @@ def reward_model(scene: Scene) -> None:
     adapted = scene.in_peft("reward/judge-adapter", base)
     assert adapted.peft_config["default"].trainable_token_indices == {"model.embed_tokens": [END, 9, 44]}
     score = adapted(torch.tensor([[*PROMPT[1:], *ANSWER, END]])).logits.item()
-    scene.expect(lines(scene.folder / "reward/metrics.jsonl")[-1]["metrics"]["s"], score)
+    scene.expect(read_metrics(scene.folder / "reward")[-1]["s"], score)
 
 
 QUERIES = {"target_modules": ["q_proj"]}

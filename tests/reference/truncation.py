@@ -10,8 +10,8 @@ import tempfile
 from pathlib import Path
 
 import torch
-from executable import succeed
-from family_training import DATA, PROMPT, lines, load, prepare
+from executable import read_metrics, read_samples, succeed
+from family_training import DATA, PROMPT, load, prepare
 from transformers import MinPLogitsWarper, TopKLogitsWarper, TopPLogitsWarper
 
 PROGRAM = """
@@ -62,8 +62,8 @@ def compare(rlhf, fixture, folder, filters, layout):
     assert "M104" not in done.stderr, done.stderr
     model, anchor, gaps = load(fixture), load(fixture), []
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-2, eps=1e-3, weight_decay=0)
-    for step in lines(folder / "run/metrics.jsonl"):
-        samples = [sample for sample in lines(folder / "run/samples.jsonl") if sample["iteration"] == step["iteration"]]
+    for step in read_metrics(folder / "run"):
+        samples = [sample for sample in read_samples(folder / "run") if sample["iteration"] == step["iteration"]]
         responses = [[int(word[1:]) for word in sample["response"].split()] for sample in samples]
         logp, entropy = scores(model, responses, filters)
         optimizer.zero_grad()
@@ -76,7 +76,7 @@ def compare(rlhf, fixture, folder, filters, layout):
             "policy.grad_norm": torch.nn.utils.clip_grad_norm_(model.parameters(), 1000).item(),
         }
         optimizer.step()
-        gaps += [abs(step["metrics"][name] / value - 1) for name, value in expected.items()]
+        gaps += [abs(step[name] / value - 1) for name, value in expected.items()]
     assert len(gaps) == 10
     return max(gaps)
 

@@ -12,8 +12,8 @@ import tempfile
 from pathlib import Path
 
 import torch
-from executable import call, succeed
-from family_training import ANSWER, DATA, END, PROMPT, lines, load, prepare, run, words
+from executable import call, read_metrics, succeed
+from family_training import ANSWER, DATA, END, PROMPT, load, prepare, run, words
 from tokenizers import Tokenizer
 from torch.nn.functional import kl_div
 
@@ -76,14 +76,14 @@ def compare(rlhf, fixture, folder, has_more, layout):
     model, gaps = load(fixture), []
     q = logp(model, [33], 0.5).detach()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-3, weight_decay=0)
-    for step in lines(folder / "run/metrics.jsonl"):
+    for step in read_metrics(folder / "run"):
         optimizer.zero_grad()
         p = logp(model)
         loss = (kl(p, q) + has_more * more(p, q)).mean()
         loss.backward()
         norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1000).item()
         optimizer.step()
-        gaps += [step["metrics"]["policy.loss"] / loss.item() - 1, step["metrics"]["policy.grad_norm"] / norm - 1]
+        gaps += [step["policy.loss"] / loss.item() - 1, step["policy.grad_norm"] / norm - 1]
     assert len(gaps) == 4
     weights = zip(load(folder / "run/policy").parameters(), model.parameters(), strict=True)
     return max(map(abs, gaps)), max((ours - theirs).abs().max().item() for ours, theirs in weights) / 2e-3
@@ -106,7 +106,7 @@ def compare_with_larger_teacher(rlhf, fixtures, folder):
     refused = call(rlhf, "check", "reverse.rlhf", cwd=folder)
     assert refused.returncode == 1 and "M120" in refused.stdout + refused.stderr, refused
     expected = kl(p.log_softmax(-1), q.log_softmax(-1)).mean().item()
-    return abs(lines(out / "metrics.jsonl")[0]["metrics"]["policy.loss"] / expected - 1)
+    return abs(read_metrics(out)[0]["policy.loss"] / expected - 1)
 
 
 if __name__ == "__main__":
