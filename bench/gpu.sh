@@ -8,8 +8,7 @@
 #
 # RLHF_SMOLLM2 names the folder of the model. Without it and without a hub, weights are drawn and no GRPO step is timed.
 set -euo pipefail
-root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
-. "$root/setup/common.sh"
+. "$(dirname "$0")/launcher.sh"
 shape=interpreter/cli/src/command/profile/smollm2.json
 if [ -f "$root/Cargo.toml" ] && command -v cargo >/dev/null; then
     ensure_python
