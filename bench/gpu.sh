@@ -51,14 +51,14 @@ fi
 if [ "${1:-}" != --quick ]; then part "$target/quick/rlhf" doctor --device cuda || failed=1; fi
 (use_libtorch && part "$target/quick/examples/gpu_model" "$model" "$@") || failed=1
 if folder_of transformers >/dev/null; then
-    part "$python" "$root/bench/transformers_model.py" "$model" "$@" || failed=1
+    part "$python" "$root/bench/gpu/transformers_model.py" "$model" "$@" || failed=1
 else
     say "$python has no transformers to compare with"
 fi
 if [ -f "$model/tokenizer.json" ] && [ "${1:-}" != --quick ]; then
     sides=()
     folder_of trl >/dev/null || { say "$python has no TRL to compare with"; sides=(--only rlhf); }
-    RLHF="$target/quick/rlhf" RLHF_SMOLLM2="$model" \
-        part "$python" "$root/bench/compare.py" --device cuda --steps 3 "${sides[@]}" || failed=1
+    RLHF="$target/quick/rlhf" RLHF_SMOLLM2="$model" PYTHONSAFEPATH=1 PYTHONPATH="$root${PYTHONPATH:+:$PYTHONPATH}" \
+        part "$python" -m bench.step.text --device cuda --steps 3 "${sides[@]}" || failed=1
 fi
 exit $failed

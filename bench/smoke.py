@@ -3,15 +3,14 @@
 import os
 from pathlib import Path
 
-import compare
-import decode
-import race
-import race_sums
-from everyday import jobs as everyday_jobs
-from everyday import rlhf_side
-from jobs import JOBS, THREADS
-from measuring import scratch
-from tiny_model import write_tiny_model
+from bench.common.measuring import THREADS, scratch
+from bench.common.tiny_model import write_tiny_model
+from bench.decode import speed
+from bench.everyday import jobs as everyday_jobs
+from bench.everyday import rlhf_side
+from bench.race import sentiment, sums
+from bench.step import text
+from bench.step.short_jobs import JOBS
 
 
 def main() -> None:
@@ -19,22 +18,22 @@ def main() -> None:
         model = str(folder / "tiny")
         write_tiny_model(Path(model), Path(os.environ["RLHF_SMOLLM2"]))
         for job, dtype in [*((job, "f32") for job in JOBS), ("grpo", "bf16")]:
-            seconds = compare.rlhf(compare.Training(job, model, 2, "cpu"), dtype)["steps"][0]
+            seconds = text.rlhf(text.Training(job, model, 2, "cpu"), dtype)["steps"][0]
             print(f"bench smoke: a {job} step in {dtype} took {seconds:.2f} s")
 
         for everyday_job in everyday_jobs.JOBS.values():
             seconds = rlhf_side.measure(everyday_job, Path(model), steps=1)["steps"][0]["seconds"]
             print(f"bench smoke: a step of the everyday job {everyday_job.name} took {seconds:.2f} s")
 
-        speed = decode.rlhf(decode.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]
-        print(f"bench smoke: decoding gave {speed:.0f} tokens per second")
+        rate = speed.rlhf(speed.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]
+        print(f"bench smoke: decoding gave {rate:.0f} tokens per second")
 
-        settings = race.Settings(model, "bf16", THREADS, lr=1e-4, classifier=model)
+        settings = sentiment.Settings(model, "bf16", THREADS, lr=1e-4, classifier=model)
         prompts = [f"film number {number} is" for number in range(2 * settings.batch)]
-        run = race.rlhf(race.Race(settings, seed=0, target=1, prompts=prompts, held_out=["this film is"]))
+        run = sentiment.rlhf(sentiment.Race(settings, seed=0, target=1, prompts=prompts, held_out=["this film is"]))
         print(f"bench smoke: {len(run['seconds'])} iterations of the race took {sum(run['seconds']):.2f} s")
 
-        run = race_sums.rlhf("f32", race_sums.SumsRace(model, seed=0, target=0))
+        run = sums.rlhf("f32", sums.SumsRace(model, seed=0, target=0))
         print(f"bench smoke: {run['iterations']} iterations of the race on sums took {run['training']:.2f} s")
 
 

@@ -11,15 +11,14 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from jobs import THREADS
-from measuring import RESULTS_HELP, Results, RunFailed
+from bench.common.measuring import RESULTS_HELP, THREADS, Results, RunFailed
 
 from . import rlhf_side
 from .checkpoints import model_of
 from .jobs import JOBS, Job
 from .limits import cpu_name, measure_limits
 from .table import Comparison, show
-from .trl_side import Peer
+from .trl_trials import Peer
 
 
 def main() -> None:

@@ -4,7 +4,7 @@ import json
 import os
 from pathlib import Path
 
-from measuring import Json
+from bench.common.measuring import Json
 
 from .jobs import Job
 

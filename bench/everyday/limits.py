@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from pathlib import Path
 
-from compare import matrix_peak
-from measuring import Json
+from bench.common.matrix_peak import matrix_peak
+from bench.common.measuring import Json
 
 from .checkpoints import config_of
 from .jobs import BETA, LORA_RANK, Job

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from measuring import Child, Json, RunFailed, say
+from bench.common.measuring import Child, Json, RunFailed, say
 
 
 def run_side(command: Sequence[object], log: Path) -> tuple[list[Json], float]:

@@ -3,8 +3,7 @@
 import json
 from pathlib import Path
 
-from jobs import THREADS
-from measuring import Json, expect, rlhf_command, scratch, write_rows
+from bench.common.measuring import ROOT, THREADS, Json, expect, rlhf_command, scratch, write_rows
 
 from .checkpoints import link_with_end_tokens, write_reward_model
 from .jobs import BETA, LEARNING_RATE, LORA_RANK, LORA_TARGETS, Job
@@ -46,7 +45,7 @@ def prepare(job: Job, model: Path, steps: int, folder: Path) -> list[str]:
             params |= {"pairs": file, "held": "none"}
 
     flags = {"seed": SEED, "dtype": "f32", "device": "cpu", "threads": THREADS}
-    return rlhf_command(f"../algorithms/{job.algorithm}.rlhf", params, flags)
+    return rlhf_command(ROOT / f"algorithms/{job.algorithm}.rlhf", params, flags)
 
 
 def measure(job: Job, model: Path, steps: int) -> Json:

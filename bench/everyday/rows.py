@@ -6,9 +6,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from jobs import one_token_words
-from jobs import rows as short_rows
-from measuring import Json
+from bench.common.measuring import Json
+from bench.common.prompts import one_token_words
+from bench.step.short_jobs import rows as short_rows
 
 from .jobs import Job
 

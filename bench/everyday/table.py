@@ -4,12 +4,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from jobs import THREADS
-from measuring import Json, Spread, print_table
+from bench.common.measuring import THREADS, Json, Spread, print_table
 
 from .jobs import Job
 from .limits import cpu_name, work_of
-from .variants import untried
+from .trl_variants import untried
 
 COLUMNS = [
     "job",

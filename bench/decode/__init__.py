@@ -1,0 +1,1 @@
+"""The speed of decoding, beside llama.cpp's."""

@@ -1,0 +1,1 @@
+"""The cost and the load balance of running on several ranks."""

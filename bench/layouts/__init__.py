@@ -1,0 +1,1 @@
+"""What a layout per call gains, and what reallocation moves."""

@@ -1,0 +1,1 @@
+"""What programs learn: the curves and tables of docs/results."""

@@ -1,0 +1,1 @@
+"""The time in which training reaches a reward, beside TRL's."""

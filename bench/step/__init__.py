@@ -1,0 +1,1 @@
+"""The time of one short training step, beside TRL's."""

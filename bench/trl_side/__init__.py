@@ -1,0 +1,1 @@
+"""The processes that train with TRL, one module for each comparison."""
