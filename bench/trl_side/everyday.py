@@ -22,8 +22,8 @@ from bench.everyday.reward import checksum
 from bench.everyday.rows import given_responses, prompt_tokens, rows_of, tokenizer_of
 from bench.everyday.trl_variants import Batching, Sampler
 
+from .config import Setup
 from .samplers import sample_lengths, set_up_sampler
-from .step import shared_settings, verify
 
 # Metrics of GRPO, PPO and DPO that need the reference model.
 REFERENCE_METRICS = {"kl", "objective/kl", "rewards/chosen"}
@@ -39,14 +39,17 @@ class Run:
     lengths: list[list[int]]
     folder: Path
 
-    def settings(self, examples: int) -> Json:
+    @property
+    def setup(self) -> Setup:
+        return Setup(self.folder, "f32")
+
+    def options(self, examples: int) -> Json:
         """The options of all trainers, for one update on so many examples."""
-        return shared_settings(str(self.folder), "cpu", "f32") | {
+        return {
             "max_steps": len(self.lengths),
             "seed": 0,
             "learning_rate": LEARNING_RATE,
             "optim": "adamw_torch_fused",
-            "pad_to_multiple_of": None,
             "per_device_train_batch_size": self.batching.size,
             "gradient_accumulation_steps": examples // self.batching.size,
         }
@@ -109,14 +112,14 @@ def grpo(run: Run, report: Report) -> Any:
                 return sample_lengths(self, lambda: sample(*args), run.lengths[self.state.global_step])
 
     job = run.job
-    config = trl.GRPOConfig(
+    config = run.setup.grpo_config(
         num_generations=job.group,
         max_completion_length=job.limit,
         temperature=job.temperature,
         beta=BETA.get(job.algorithm, 0.0),
         loss_type="dapo" if job.algorithm == "rlvr" else "grpo",
         **set_up_sampler(run.sampler, job),
-        **run.settings(job.responses),
+        **run.options(job.responses),
     )
     lora = LoraConfig(task_type="CAUSAL_LM", r=LORA_RANK, lora_alpha=LORA_RANK, target_modules=LORA_TARGETS)
     nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.float32)
@@ -139,7 +142,7 @@ def grpo(run: Run, report: Report) -> Any:
 
 
 def ppo(run: Run, report: Report) -> Any:
-    from trl.experimental.ppo import PPOConfig, PPOTrainer, ppo_trainer
+    from trl.experimental.ppo import PPOTrainer, ppo_trainer
 
     # The trainer masks every padding token, and SmolLM2 pads with the token that ends a turn of the prompt.
     tokenizer = tokenizer_of(run.model)
@@ -159,9 +162,7 @@ def ppo(run: Run, report: Report) -> Any:
     ppo_trainer.batch_generation = sample
 
     job = run.job
-    settings = run.settings(job.responses)
-    del settings["model_init_kwargs"], settings["pad_to_multiple_of"]
-    config = PPOConfig(
+    config = run.setup.ppo_config(
         total_episodes=len(run.lengths) * job.responses,
         num_ppo_epochs=1,
         local_rollout_forward_batch_size=run.batching.size,
@@ -169,8 +170,7 @@ def ppo(run: Run, report: Report) -> Any:
         temperature=job.temperature,
         kl_coef=BETA["ppo"],
         num_sample_generations=0,
-        gradient_checkpointing=False,
-        **settings,
+        **run.options(job.responses),
     )
 
     prompts = [{"input_ids": prompt_tokens(run.model, row["prompt"])} for row in rows_of(job, run.model)]
@@ -199,17 +199,17 @@ def sft(run: Run, _: Report) -> Any:
 
     # Packing leaves fewer rows than the accumulation counts on. The end of the epoch then makes the update.
     is_packed = run.batching.form == "packed"
-    config = trl.SFTConfig(
+    config = run.setup.sft_config(
         max_length=run.job.limit if is_packed else None,
         packing=is_packed,
         padding_free=run.batching.form == "padding-free",
-        **run.settings(run.job.batch),
+        **run.options(run.job.batch),
     )
     return trl.SFTTrainer(model=str(run.model), args=config, train_dataset=Dataset.from_list(examples))
 
 
 def dpo(run: Run, _: Report) -> Any:
-    config = trl.DPOConfig(beta=BETA["dpo"], max_length=None, **run.settings(run.job.batch))
+    config = run.setup.dpo_config(beta=BETA["dpo"], max_length=None, **run.options(run.job.batch))
     pairs = Dataset.from_list(rows_of(run.job, run.model))
     return trl.DPOTrainer(model=str(run.model), args=config, train_dataset=pairs)
 
@@ -223,10 +223,9 @@ def main(settings: Json, folder: Path) -> None:
     report = Report()
     trainer = {"grpo": grpo, "ppo": ppo, "sft": sft, "dpo": dpo}[job.trainer](run, report)
     if job.algorithm == "ppo":
-        expect("TRL's activation checkpointing", trainer.policy_model.is_activation_checkpointing, False)
-        expect("TRL's autocast", trainer.accelerator.native_amp, False)
+        run.setup.verify(trainer, trainer.policy_model)
     else:
-        verify(trainer, "f32")
+        run.setup.verify(trainer, trainer.model)
         # transformers drops the gradient of the padding token's embedding, and SmolLM2 ends every turn with that token.
         trainer.model.get_input_embeddings().padding_idx = None
 

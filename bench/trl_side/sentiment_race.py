@@ -13,12 +13,12 @@ from typing import Any
 import torch
 from datasets import Dataset
 from transformers import TrainerCallback
-from trl import GRPOConfig, GRPOTrainer
+from trl import GRPOTrainer
 
 from bench.common.measuring import Json
 from bench.race.sentiment_reward import Positive
 
-from .step import shared_settings, verify
+from .config import Setup
 
 # TRL's metrics under the names that rlhf gives them.
 METRICS = {
@@ -68,7 +68,8 @@ def read_rows(file: str) -> list[Json]:
 
 def main(settings: Json) -> None:
     reward = Positive(settings["classifier"], settings["dtype"], settings["threads"])
-    config = GRPOConfig(
+    setup = Setup(Path(settings["prompts"]).parent / "run", settings["precision"])
+    config = setup.grpo_config(
         per_device_train_batch_size=settings["batch"] * settings["group"],
         num_generations=settings["group"],
         num_train_epochs=1,
@@ -77,25 +78,15 @@ def main(settings: Json) -> None:
         max_completion_length=settings["tokens"],
         generation_kwargs={"min_new_tokens": settings["tokens"]},
         temperature=settings["temperature"],
-        top_p=1.0,
-        top_k=0,
         disable_dropout=True,
-        scale_rewards="group",
-        loss_type="grpo",
-        epsilon=0.2,
         beta=settings["beta"],
         use_bias_correction_kl=False,
         learning_rate=settings["lr"],
-        adam_beta1=0.9,
-        adam_beta2=0.999,
-        adam_epsilon=1e-8,
-        weight_decay=0.0,
-        **shared_settings(str(Path(settings["prompts"]).parent / "run"), "cpu", settings["precision"]),
     )
 
     prompts = Dataset.from_list(read_rows(settings["prompts"]))
     trainer = GRPOTrainer(model=settings["base"], reward_funcs=reward, args=config, train_dataset=prompts)
-    verify(trainer, settings["precision"])
+    setup.verify(trainer, trainer.model)
     trainer.add_callback(Report(trainer, reward, settings))
     trainer.train()
 

@@ -4,9 +4,7 @@ python -m bench.trl_side.step grpo|sft|dpo MODEL STEPS cpu|cuda f32|"bf16 autoca
 """
 
 import json
-import re
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -14,11 +12,14 @@ from typing import Any
 import torch
 from datasets import Dataset
 from transformers import TrainerCallback
-from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+from trl import DPOTrainer, GRPOTrainer, SFTTrainer
 
-from bench.common.measuring import THREADS, expect
+from bench.common.measuring import THREADS, Json, scratch
 from bench.common.prompts import templated
 from bench.step.short_jobs import JOBS, rows
+
+from .config import Setup
+from .number_reward import reward
 
 
 class Report(TrainerCallback):  # type: ignore[misc]
@@ -47,91 +48,54 @@ class Timed(GRPOTrainer):  # type: ignore[misc]
         return result
 
 
-def reward(completions: list[Any], answer: list[str], **_: Any) -> list[float]:
-    return [float(last_number(c[0]["content"]) == float(a)) for c, a in zip(completions, answer, strict=True)]
-
-
-def last_number(text: str) -> float | None:
-    found = re.findall(r"-?\d+(?:\.\d+)?", text)
-    return float(found[-1]) if found else None
-
-
-def grpo(model: Path, settings: dict[str, Any]) -> Any:
+def grpo(model: Path, setup: Setup, options: Json) -> Any:
     job = JOBS["grpo"]
     data = [
         {"prompt": [{"role": "user", "content": row["question"]}], "answer": row["answer"]}
         for row in rows("grpo", model)
     ]
-    config = GRPOConfig(
+    config = setup.grpo_config(
         per_device_train_batch_size=job.prompts * job.responses,
         num_generations=job.responses,
         max_completion_length=job.tokens,
         generation_kwargs={"min_new_tokens": job.tokens},
-        temperature=1.0,
-        top_p=1.0,
-        top_k=0,
         beta=0.04,
-        epsilon=0.2,
-        loss_type="grpo",
-        scale_rewards="group",
         learning_rate=1e-5,
-        **settings,
+        **options,
     )
     return Timed(model=str(model), reward_funcs=reward, args=config, train_dataset=Dataset.from_list(data))
 
 
-def sft(model: Path, settings: dict[str, Any]) -> Any:
+def sft(model: Path, setup: Setup, options: Json) -> Any:
     frame = templated("{}", model)
     data = [{"prompt": frame.format(row["question"]), "completion": row["chosen"]} for row in rows("sft", model)]
-    config = SFTConfig(per_device_train_batch_size=len(data), learning_rate=1e-6, **settings)
+    config = setup.sft_config(per_device_train_batch_size=len(data), learning_rate=1e-6, **options)
     trainer = SFTTrainer(model=str(model), args=config, train_dataset=Dataset.from_list(data))
     batch = trainer.data_collator(list(trainer.train_dataset))
     REPORT.length = int((batch["labels"] >= 0).sum()) / len(data)
     return trainer
 
 
-def dpo(model: Path, settings: dict[str, Any]) -> Any:
+def dpo(model: Path, setup: Setup, options: Json) -> Any:
     frame = templated("{}", model)
     data = [
         {"prompt": frame.format(row["question"]), "chosen": row["chosen"], "rejected": row["rejected"]}
         for row in rows("dpo", model)
     ]
-    config = DPOConfig(per_device_train_batch_size=len(data), beta=0.1, learning_rate=1e-6, **settings)
+    config = setup.dpo_config(per_device_train_batch_size=len(data), beta=0.1, learning_rate=1e-6, **options)
     trainer = DPOTrainer(model=str(model), args=config, train_dataset=Dataset.from_list(data))
     batch = trainer.data_collator(list(trainer.train_dataset))
     REPORT.length = int(batch["completion_mask"].sum()) / (2 * len(data))
     return trainer
 
 
-def shared_settings(output: str, device: str, precision: str) -> dict[str, Any]:
-    """TRL's defaults, except for rlhf's constant learning rate, and for activation checkpointing, which costs time."""
-    return {
-        "output_dir": output,
-        "model_init_kwargs": {"dtype": "bfloat16" if precision == "bf16 weights" else "float32"},
-        "use_cpu": device == "cpu",
-        "bf16": precision == "bf16 autocast",
-        "activation_checkpointing": False,
-        "lr_scheduler_type": "constant",
-        "max_grad_norm": 1.0,
-        "logging_steps": 1,
-        "save_strategy": "no",
-        "report_to": "none",
-        "disable_tqdm": True,
-    }
-
-
-def verify(trainer: Any, precision: str) -> None:
-    expect("TRL's activation checkpointing", trainer.model.is_activation_checkpointing, False)
-    expect("TRL's autocast", trainer.accelerator.native_amp, precision == "bf16 autocast")
-    expect("TRL's weights", trainer.model.dtype, torch.bfloat16 if precision == "bf16 weights" else torch.float32)
-
-
 def main(job: str, model: str, steps: str, device: str, precision: str) -> None:
     torch.set_num_threads(THREADS)
-    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as output:
-        settings = shared_settings(output, device, precision) | {"max_steps": int(steps), "seed": 0}
-        trainer = {"grpo": grpo, "sft": sft, "dpo": dpo}[job](Path(model), settings)
-        verify(trainer, precision)
+    with scratch() as output:
+        setup = Setup(output, precision, device)
+        options = {"max_steps": int(steps), "seed": 0}
+        trainer = {"grpo": grpo, "sft": sft, "dpo": dpo}[job](Path(model), setup, options)
+        setup.verify(trainer, trainer.model)
         trainer.add_callback(REPORT)
         trainer.train()
 

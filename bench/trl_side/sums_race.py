@@ -5,16 +5,18 @@ python -m bench.trl_side.sums_race MODEL SEED PRECISION FOLDER
 
 import json
 import sys
+from pathlib import Path
 from typing import Any
 
 from datasets import Dataset
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import TrainerCallback
-from trl import GRPOConfig, GRPOTrainer
+from trl import GRPOTrainer
 
 from bench.common.measuring import ROOT
 
-from .step import reward, shared_settings, verify
+from .config import Setup
+from .number_reward import reward
 
 WARMUP = 2
 
@@ -42,21 +44,20 @@ def main(model: str, seed: str, precision: str, folder: str) -> None:
     rows = map(json.loads, (ROOT / "algorithms/data/sums.jsonl").read_text().splitlines())
     sums = [{"prompt": [{"role": "user", "content": row["question"]}], "answer": row["answer"]} for row in rows]
 
-    config = GRPOConfig(
+    setup = Setup(Path(folder), precision)
+    config = setup.grpo_config(
         per_device_train_batch_size=4 * 8,
         num_generations=8,
         max_steps=30,
         seed=int(seed),
         max_completion_length=16,
-        loss_type="grpo",
         beta=0.04,
         use_bias_correction_kl=False,
         learning_rate=4e-6,
-        **shared_settings(folder, "cpu", precision),
     )
 
     trainer = WarmupTrainer(model=model, reward_funcs=reward, args=config, train_dataset=Dataset.from_list(sums))
-    verify(trainer, precision)
+    setup.verify(trainer, trainer.model)
     trainer.add_callback(Report())
     trainer.train()
 
