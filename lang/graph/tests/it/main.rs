@@ -1,0 +1,7 @@
+//! Integration tests of `rlhf-graph`.
+
+mod codes;
+mod markup;
+mod number;
+mod source;
+mod staleness;
