@@ -74,25 +74,3 @@ fn same_words(parsed: &Parsed<'_>, out: &str) -> bool {
     let comments = |tokens: &Tokens<'_>| -> Vec<String> { tokens.comments.iter().map(|c| c.text.clone()).collect() };
     words(&parsed.tokens).eq(words(&printed)) && comments(&parsed.tokens) == comments(&printed)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::same_code;
-
-    #[test]
-    fn same_code_ignores_comments_and_layout() {
-        let plain = "param n: int in 1.. = 4\nfn f(x: float) -> float {\n  y = max(x, n)\n  return y\n}\n";
-        let edited = "//! Title.\n\n/// Help.\nparam n:int in 1..=4 // Why.\n\nfn f(\n  x: float, // Input.\n) -> float {\n    \
-                      y = max(x,n); return y\n}";
-        assert!(same_code(plain, edited));
-        assert!(!same_code(plain, &edited.replace("max", "min")));
-    }
-
-    #[test]
-    fn same_code_compares_the_content_of_strings() {
-        let with = |text: &str| format!("param p: text = \"\"\"{text}\"\"\"\n");
-        for (a, b) in [("a // b", "a // c"), ("a b", "a  b"), ("a\nb", "a\n\nb")] {
-            assert!(!same_code(&with(a), &with(b)), "{a:?} and {b:?}");
-        }
-    }
-}

@@ -14,7 +14,7 @@ mod cache;
 mod explain;
 mod grammar;
 mod items;
-pub(crate) mod library;
+pub mod library;
 mod mistakes;
 pub mod parse;
 mod python;

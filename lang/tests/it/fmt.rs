@@ -1,6 +1,6 @@
 //! The formatter.
 
-use rlhf_lang::fmt::format;
+use rlhf_lang::fmt::{format, same_code};
 
 use crate::syntax_dump::*;
 
@@ -194,4 +194,21 @@ fn format_keeps_empty_texts_empty() {
         assert_eq!(format(text).text, "");
     }
     assert_eq!(format("// only").text, "// only\n");
+}
+
+#[test]
+fn same_code_ignores_comments_and_layout() {
+    let plain = "param n: int in 1.. = 4\nfn f(x: float) -> float {\n  y = max(x, n)\n  return y\n}\n";
+    let edited = "//! Title.\n\n/// Help.\nparam n:int in 1..=4 // Why.\n\nfn f(\n  x: float, // Input.\n) -> float {\n    \
+                  y = max(x,n); return y\n}";
+    assert!(same_code(plain, edited));
+    assert!(!same_code(plain, &edited.replace("max", "min")));
+}
+
+#[test]
+fn same_code_compares_the_content_of_strings() {
+    let with = |text: &str| format!("param p: text = \"\"\"{text}\"\"\"\n");
+    for (a, b) in [("a // b", "a // c"), ("a b", "a  b"), ("a\nb", "a\n\nb")] {
+        assert!(!same_code(&with(a), &with(b)), "{a:?} and {b:?}");
+    }
 }
