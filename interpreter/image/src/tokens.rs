@@ -23,8 +23,8 @@ const INDEX_BITS: usize = 12;
 
 /// Tokens of the shortest span.
 pub(crate) const MIN_TOKENS: usize = 4;
-/// Tiles along a side of an image, at most.
-pub(crate) const MAX_TILES: usize = (1 << (INDEX_BITS / 2)) - 1;
+/// Tiles along a side of an image, at most: the limit of `max_tiles` in a [`View::Tile`].
+pub const MAX_TILES: usize = (1 << (INDEX_BITS / 2)) - 1;
 
 /// The part of an image that a span shows, and its resolution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -159,29 +159,4 @@ impl SequenceImages {
 /// The distinct images of some sequences.
 pub fn images<'i>(sequences: impl IntoIterator<Item = &'i [u32]>) -> std::collections::BTreeSet<ImageId> {
     sequences.into_iter().flat_map(|ids| SequenceImages::of(ids).0).map(|(_, span)| span.image).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sequence_images_reads_adjacent_spans_and_their_positions() {
-        let grid = ImageSpan { image: ImageId::of(b"a"), view: View::Grid { columns: 2 }, tokens: 6 };
-        let tile = ImageSpan {
-            image: ImageId::of(b"b"),
-            view: View::Tile { max_tiles: MAX_TILES, index: MAX_TILES.pow(2) },
-            tokens: 4,
-        };
-        let ids = Vec::from_iter([7].into_iter().chain(grid.ids()).chain(tile.ids()).chain([8]));
-
-        let images = SequenceImages::of(&ids);
-        assert_eq!(images.0, [(1, grid), (7, tile)]);
-        assert!((0..12).map(|at| images.position(at)).eq([0, 1, 1, 1, 1, 1, 1, 4, 5, 6, 7, 8]));
-        assert!(images.tokens(5..8).map(|(at, token)| (at, token.offsets(), token.step())).eq([
-            (0, [2, 0], 0),
-            (1, [2, 1], 3),
-            (2, [0, 0], 1)
-        ]));
-    }
 }

@@ -1,0 +1,4 @@
+//! Integration tests of `rlhf-image`.
+
+mod store;
+mod tokens;
