@@ -30,16 +30,3 @@ pub(super) fn at(time: i64, format: &str) -> String {
     };
     CODE.replace_all(format, expand).into_owned()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::at;
-
-    #[test]
-    fn clock_formats_dates_like_strftime() {
-        assert_eq!(at(0, "%A %d %B %Y, %H:%M:%S"), "Thursday 01 January 1970, 00:00:00");
-        assert_eq!(at(951_782_400, "%d %b %Y"), "29 Feb 2000");
-        assert_eq!(at(1_735_689_599, "%-d/%m/%y day %j at 100%%, %I %p%Z"), "31/12/24 day 366 at 100%, 11 PM");
-        assert_eq!(at(1_735_689_600, "%a %Y-%m-%d %Q"), "Wed 2025-01-01 %Q");
-    }
-}

@@ -69,18 +69,3 @@ impl Tokenizer {
         (0..rows as u32).filter(|id| !taken.contains(id)).collect()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn padding_ids_are_those_beyond_the_vocabulary() {
-        let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
-        let tokenizer = Tokenizer::load(fixture.as_ref()).expect("a fixture");
-        let count = tokenizer.vocab();
-        assert!(tokenizer.padding_ids(count).is_empty());
-        let padding: Vec<u32> = (count as u32..count as u32 + 5).collect();
-        assert_eq!(tokenizer.padding_ids(count + 5), padding);
-    }
-}

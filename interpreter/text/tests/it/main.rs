@@ -1,6 +1,7 @@
 //! Integration tests of `rlhf-text`.
 
 mod answers;
+mod big_integers;
 mod files;
 mod template_cases;
 mod templates;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use rlhf_text::{Conversation, Message, Tokenizer, Turn};
+use rlhf_text::{Conversation, Message, TemplateOptions, Tokenizer, Turn};
 use serde::Deserialize;
 
 #[derive(Deserialize)]
@@ -23,6 +23,21 @@ fn render_matches_python_jinja() {
         let written = tokenizer.render(&chat, Turn::Closed).ok();
         assert_eq!(written, expected, "{template}");
     }
+}
+
+#[test]
+fn clock_formats_dates_like_strftime() {
+    let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tokenizer");
+    let at = |time: i64, format: &str| {
+        let source = Some(format!("{{{{ strftime_now('{format}') }}}}"));
+        let tokenizer = Tokenizer::load_with(&small, TemplateOptions { time: Some(time), source, base: None }).unwrap();
+        tokenizer.render(&Conversation::user("?"), Turn::Closed).unwrap()
+    };
+
+    assert_eq!(at(0, "%A %d %B %Y, %H:%M:%S"), "Thursday 01 January 1970, 00:00:00");
+    assert_eq!(at(951_782_400, "%d %b %Y"), "29 Feb 2000");
+    assert_eq!(at(1_735_689_599, "%-d/%m/%y day %j at 100%%, %I %p%Z"), "31/12/24 day 366 at 100%, 11 PM");
+    assert_eq!(at(1_735_689_600, "%a %Y-%m-%d %Q"), "Wed 2025-01-01 %Q");
 }
 
 #[test]

@@ -188,3 +188,12 @@ fn huge_text_is_refused_as_a_prompt_and_truncated_as_a_response() {
     let response = tokenizer.encode_example("?".into(), long.as_str().into()).unwrap().response;
     assert!((513..1 << 19).contains(&response.len()), "{}", response.len());
 }
+
+#[test]
+fn padding_ids_are_those_beyond_the_vocabulary() {
+    let tokenizer = Tokenizer::load(&small_tokenizer_dir()).unwrap();
+    let count = tokenizer.vocab();
+    assert!(tokenizer.padding_ids(count).is_empty());
+    let padding: Vec<u32> = (count as u32..count as u32 + 5).collect();
+    assert_eq!(tokenizer.padding_ids(count + 5), padding);
+}
