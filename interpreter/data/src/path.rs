@@ -7,7 +7,7 @@ use rlhf_graph::Elem;
 use serde_json::{Map, Value as Json};
 
 use crate::conversation;
-use crate::formats::{object, raw_json};
+use crate::formats::raw_json;
 
 /// Maximum depth of the nested fields that a message lists.
 const MAX_DEPTH: usize = 4;
@@ -35,7 +35,7 @@ fn find_inside<'a>(cell: &'a Json, path: &str, elem: Elem) -> Option<Cow<'a, Jso
         }
         Json::String(text) => {
             let in_json =
-                if elem == Elem::Json { None } else { raw_json::find(&object::without_non_finite(text), path) };
+                if elem == Elem::Json { None } else { raw_json::find(&raw_json::without_non_finite(text), path) };
             // Falls back to a Python literal.
             let in_literal = || find_inside(&conversation::parse_container(text)?, path, elem).map(Cow::into_owned);
             in_json.or_else(in_literal).map(Cow::Owned)

@@ -36,7 +36,7 @@ pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
         return Ok(data.format == DataFormat::Jsonl && !first.starts_with('['));
     }
 
-    let first = object::without_non_finite(&first);
+    let first = raw_json::without_non_finite(&first);
     Ok(match serde_json::from_str::<IgnoredAny>(&first) {
         Ok(_) if next_line(&mut file)?.is_some() => true,
         // The file has only this line, which may be one row or an object that holds a whole table.
@@ -84,7 +84,7 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
         }
     };
 
-    let text = object::without_non_finite(text.trim_start_matches('\u{feff}'));
+    let text = raw_json::without_non_finite(text.trim_start_matches('\u{feff}'));
     let first = text.trim_start().chars().next();
     if first.is_none() && !truncated {
         return Ok(true);

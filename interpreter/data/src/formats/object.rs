@@ -1,13 +1,12 @@
 //! Parses one row from JSON.
 
 use std::borrow::Cow;
-use std::sync::LazyLock;
 
-use regex::Regex;
 use rlhf_graph::Data;
-use rlhf_text::{big_integers, pattern};
+use rlhf_text::big_integers;
 use serde_json::Value as Json;
 
+use super::raw_json::without_non_finite;
 use crate::coerce;
 use crate::huggingface::image_folder;
 
@@ -42,42 +41,4 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
         coerce::fit(data, object, Some(&text));
     }
     Ok(row)
-}
-
-/// Replaces Python's `NaN` and `Infinity`, which are not JSON, with null. Byte offsets are preserved, except after a `NaN` without
-/// a space before it.
-pub(crate) fn without_non_finite(text: &str) -> Cow<'_, str> {
-    /// Strings are matched too, so that their contents stay unchanged.
-    static WORDS: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#));
-    if !text.contains("NaN") && !text.contains("Infinity") {
-        return Cow::Borrowed(text);
-    }
-
-    let mut replaced = String::new();
-    let mut copied = 0;
-    let words = WORDS.find_iter(text);
-    for word in words.filter(|word| !word.as_str().starts_with('"')) {
-        replaced += &text[copied..word.start()];
-        replaced += &format!("{:width$}", "null", width = word.len());
-        copied = word.end();
-    }
-    match copied {
-        0 => Cow::Borrowed(text),
-        _ => Cow::Owned(replaced + &text[copied..]),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn without_non_finite_replaces_nan_and_infinity_outside_strings() {
-        let text = r#"{"a": NaN, "b": -Infinity, "c": "NaN \" Infinity", "d": [NaN]}"#;
-        let plain = without_non_finite(text);
-        let row: Json = serde_json::from_str(&plain).expect("JSON without words");
-        assert_eq!(row, serde_json::json!({"a": null, "b": null, "c": "NaN \" Infinity", "d": [null]}));
-        assert_eq!(text.find("\"c\""), plain.find("\"c\""));
-        assert!(matches!(without_non_finite(r#"{"a": "NaN"}"#), Cow::Borrowed(_)));
-    }
 }

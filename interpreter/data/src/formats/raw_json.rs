@@ -1,5 +1,10 @@
-//! Raw JSON: iterates over the source text of a value's items or fields.
+//! Raw JSON: iterates over the source text of a value's items or fields, and replaces what only Python takes for JSON.
 
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+use regex::Regex;
+use rlhf_text::pattern;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value as Json};
 
@@ -161,53 +166,34 @@ pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
     }
 }
 
+/// Replaces Python's `NaN` and `Infinity`, which are not JSON, with null. Byte offsets are preserved, except after a `NaN` without
+/// a space before it.
+pub(crate) fn without_non_finite(text: &str) -> Cow<'_, str> {
+    /// Strings are matched too, so that their contents stay unchanged.
+    static WORDS: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#));
+    if !text.contains("NaN") && !text.contains("Infinity") {
+        return Cow::Borrowed(text);
+    }
+
+    let mut replaced = String::new();
+    let mut copied = 0;
+    let words = WORDS.find_iter(text);
+    for word in words.filter(|word| !word.as_str().starts_with('"')) {
+        replaced += &text[copied..word.start()];
+        replaced += &format!("{:width$}", "null", width = word.len());
+        copied = word.end();
+    }
+    match copied {
+        0 => Cow::Borrowed(text),
+        _ => Cow::Owned(replaced + &text[copied..]),
+    }
+}
+
 /// Parses a value, with its numbers as strings of their source text.
 fn parse_verbatim(text: &str) -> Option<Json> {
     match text.as_bytes().first()? {
         b'-' | b'0'..=b'9' => Some(Json::String(text.into())),
         b'[' => Entries::of(text).map(|entry| parse_verbatim(entry.ok()?.1)).collect(),
         _ => serde_json::from_str(text).ok(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn raw_json_lookup_returns_numbers_verbatim() {
-        let text = r#"{"a.b": 1.50, "a": {"b": 7, "c": ["x", 1e3]}, "t": "{\"n\": 12345678901234567890123}"}"#;
-        for (path, expected) in [("a.b", "1.50"), ("a.c.1", "1e3"), ("t.n", "12345678901234567890123")] {
-            assert_eq!(find(text, path), Some(expected.into()), "{path}");
-        }
-        for path in ["a.c.2", "a.d", "t.m", "a.c.x", "b"] {
-            assert_eq!(find(text, path), None, "{path}");
-        }
-    }
-
-    #[test]
-    fn entries_stop_at_a_syntax_error() {
-        for (text, count, at, reason) in [
-            ("[1, 2,]", 2, 6, "trailing comma"),
-            ("[1 2]", 1, 3, "expected `,` or `]`"),
-            (r#"{"a": 1, b: 2}"#, 1, 9, "expected value"),
-            (r#"{"a" 1}"#, 0, 5, "expected `:`"),
-            ("{1: 2}", 0, 1, "key must be a string"),
-            (r#"[{"a": }]"#, 0, 7, "expected value"),
-        ] {
-            let mut entries = Entries::of(text);
-            assert_eq!(entries.by_ref().take(count).filter(Result::is_ok).count(), count);
-            let error = entries.next().expect("an error").expect_err("no part");
-            assert_eq!((error.at, error.reason.as_str()), (at, reason), "{text}");
-            assert!(entries.next().is_none());
-        }
-
-        for text in ["[1, 2", "[1,", r#"{"a""#, r#"{"a":"#, "["] {
-            let error = Entries::of(text).find_map(Result::err).expect("an error");
-            assert!(error.is_eof, "{text}: {}", error.reason);
-        }
-
-        let mut whole = Entries::of(" [1, [2]] 3");
-        assert_eq!((whole.by_ref().count(), whole.end()), (2, 9));
     }
 }

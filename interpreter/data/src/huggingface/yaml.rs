@@ -105,17 +105,3 @@ impl Yaml {
         self.text().is_some_and(|text| matches!(text, "" | "~" | "null"))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn read_rejects_exponential_aliases() {
-        let doubled = |times: usize| {
-            let lines = (1..=times).map(|i| format!("a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1));
-            Yaml::read(&format!("a0: &a0 x\n{}", lines.collect::<String>())).is_ok()
-        };
-        assert!(doubled(5) && !doubled(40));
-    }
-}

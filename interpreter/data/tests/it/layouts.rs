@@ -144,6 +144,20 @@ fn selection_errors_list_the_available_names() {
 }
 
 #[test]
+fn card_with_exponential_aliases_is_refused() {
+    let card = |doublings: usize| {
+        let aliases: String = (1..=doublings).map(|i| format!("a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1)).collect();
+        format!("---\na0: &a0 x\n{aliases}configs:\n- config_name: a\n  data_files: a.jsonl\n---\n")
+    };
+
+    let dir = directory(&["a.jsonl"], Some(&card(5)));
+    assert_eq!(rows(dir.path(), &dataset(None, None)).unwrap(), ["a.jsonl"]);
+
+    let message = refused(&["a.jsonl"], Some(&card(40)), dataset(None, None));
+    assert!(message.contains("README.md is no YAML: its aliases expand too far"), "{message}");
+}
+
+#[test]
 fn split_with_a_missing_file_is_refused() {
     let two = ["data/train-00000-of-00003.jsonl", "data/train-00002-of-00003.jsonl"];
     assert_eq!(

@@ -2,6 +2,7 @@
 
 mod common;
 mod conversations;
+mod csv_normalizer;
 mod data_sets;
 mod forms;
 mod held_out;
@@ -10,6 +11,7 @@ mod image_folders;
 mod layouts;
 mod memory;
 mod normal_form;
+mod raw_json;
 mod rows;
 mod spellings;
 mod stream;
