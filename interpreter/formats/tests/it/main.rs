@@ -1,0 +1,3 @@
+//! Integration tests of `rlhf-formats`.
+
+mod doctor;
