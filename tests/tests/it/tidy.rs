@@ -276,6 +276,28 @@ fn every_module_has_a_doc_comment() {
 }
 
 #[test]
+fn crates_without_a_unit_test_build_have_no_unit_tests() {
+    let mut crates = vec![];
+    for (path, _) in sources() {
+        let Some(folder) = path.strip_suffix("/src/lib.rs") else { continue };
+        let manifest = std::fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a crate has a manifest");
+        let after_header = manifest.lines().skip_while(|line| *line != "[lib]").skip(1);
+        if after_header.take_while(|line| !line.starts_with('[')).any(|line| line.starts_with("test = false")) {
+            crates.push(folder.to_string());
+        }
+    }
+    assert!(crates.iter().any(|folder| folder == "lang"), "the crates are found");
+
+    for folder in crates {
+        let violations = find_uses(&format!("{folder}/src/"), &["#[test]", "#[cfg(test)]"]);
+        assert!(
+            violations.is_empty(),
+            "{folder} has `test = false`, so these would never run; move them to {folder}/tests/it/: {violations:#?}"
+        );
+    }
+}
+
+#[test]
 fn pure_crates_do_no_io() {
     let words =
         ["std::fs", "std::env", "std::net", "std::time", "std::thread", "std::process", "println!", "eprintln!"];
