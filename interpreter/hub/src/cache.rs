@@ -91,17 +91,10 @@ impl CachedRepo {
     /// holder.
     pub fn lock(&self, etag: &str, on_wait: &dyn Fn()) -> io::Result<Option<Lock>> {
         let path = self.locks.join(format!("{etag}.lock"));
+        fs::create_dir_all(&self.locks)?;
         loop {
-            let mut options = OpenOptions::new();
             // The lock file is group-writable, for users who share the cache.
-            options.write(true).create(true).truncate(false).mode(0o664);
-            let opened = fs::create_dir_all(&self.locks).and_then(|()| options.open(&path));
-            let file = match opened {
-                // Another process has just removed the folder.
-                Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-                file => file?,
-            };
-
+            let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o664).open(&path)?;
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => {}
                 Err(Errno::WOULDBLOCK) => {
@@ -133,13 +126,10 @@ pub struct Lock {
 }
 
 impl Drop for Lock {
-    /// Removes the lock file. A waiting process sees that it is gone, or finds the blob.
+    /// Removes the lock file. A waiting process sees that it is gone, or finds the blob. The folder stays, since another
+    /// process may be about to create a lock in it.
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
-        // Remove the repository's lock folder and `.locks` too, if they are empty.
-        for folder in self.path.ancestors().skip(1).take(2) {
-            let _ = fs::remove_dir(folder);
-        }
     }
 }
 
@@ -199,4 +189,30 @@ fn write_if_changed(path: &Path, text: &str) -> io::Result<()> {
     fs::set_permissions(file.path(), mode)?;
     file.persist(path).map_err(|e| e.error)?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_succeeds_while_other_blobs_are_locked_and_released() {
+        let cache = tempfile::tempdir().unwrap();
+        let repo = CachedRepo {
+            folder: cache.path().join("model"),
+            locks: cache.path().join(".locks/model"),
+            revision: "main".into(),
+        };
+        let lock_repeatedly = |etag: &str| {
+            for _ in 0..10_000 {
+                repo.lock(etag, &|| panic!("nobody else locks {etag}")).unwrap();
+            }
+        };
+        std::thread::scope(|scope| {
+            for etag in ["a", "b", "c", "d"] {
+                scope.spawn(move || lock_repeatedly(etag));
+            }
+        });
+        assert_eq!(fs::read_dir(&repo.locks).unwrap().count(), 0);
+    }
 }

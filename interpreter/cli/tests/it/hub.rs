@@ -502,12 +502,13 @@ fn concurrent_runs_download_each_file_once() {
     let start = |out: &str| {
         let words = ["run", "sums.rlhf", "base=org/small", "--out", out];
         let mut command = online(&scene, &hub, &words);
-        command.stdout(std::process::Stdio::null());
-        command.stderr(std::process::Stdio::null());
+        command.stdout(std::process::Stdio::piped());
+        command.stderr(std::process::Stdio::piped());
         command.spawn().expect("rlhf starts")
     };
-    for mut child in [start("first"), start("second")] {
-        assert!(child.wait().expect("it ends").success());
+    for child in [start("first"), start("second")] {
+        let ran = rlhf_test_support::ran(child.wait_with_output().expect("it ends"));
+        assert_eq!(ran.code, 0, "{}", printed(&ran));
     }
 
     let requests = hub.take_requests();
