@@ -5,6 +5,10 @@ use std::path::PathBuf;
 
 /// A compiler that finds libtorch's headers.
 pub fn compiler() -> cc::Build {
+    // libtorch_cpu leaves `std::ios_base_library_init` undefined, and GNU ld takes it from the first library that has it.
+    // In the order of `torch-sys` that is libtorch.so, which needs all of CUDA's libraries.
+    println!("cargo:rustc-link-lib=c10");
+
     for name in ["LIBTORCH", "LIBTORCH_INCLUDE", "LIBTORCH_CXX11_ABI"] {
         println!("cargo:rerun-if-env-changed={name}");
     }
