@@ -9,6 +9,6 @@ fn main() {
     libtorch::compiler()
         .define("USE_C10D_GLOO", None)
         .include("bridge")
-        .files(["bridge/bridge.cpp", "bridge/stream.cpp", "bridge/symmetric.cpp"])
+        .file("bridge/all.cpp")
         .compile("rlhf_comm_bridge");
 }
