@@ -79,7 +79,7 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
 
     let name = &column.name;
     let elem = column.elem.name();
-    let near = most_similar(&column.source, &names);
+    let near = similar_column(&column.source, &names);
     let similar = near.map_or(String::new(), |near| format!("a similar one: `{near}`; "));
 
     // The declaration may be in a shipped task or program, so suggest a setting instead of an edit.
@@ -92,7 +92,7 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
 }
 
 /// The column name most similar to `wanted`, or else the path of the most similar nested field.
-fn most_similar<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
+fn similar_column<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
     fn field(name: &str) -> &str {
         name.rsplit('.').next().unwrap_or(name)
     }
