@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use super::analysis::{Analysis, Logp};
 use crate::compile::{Compiled, Request, lower, lower_without};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Binary, Const, Expr, ExprRef, Graph, NodeKind, Op, Param, Reduce, Sampling, Scope, Stale};
+use crate::graph::{Binary, Const, Expr, ExprRef, Graph, NodeKind, Op, Param, Sampling, Scope, Stale};
 use crate::overrides::Override;
 use crate::sema::finish::renumber;
 use crate::settings::Setting;
@@ -180,7 +180,7 @@ fn on_policy_values(analysis: &Analysis) -> Vec<Option<f64>> {
             (Op::Unary(op), [x]) => Some(op.apply(*x)),
             (Op::Clamp, [x, low, high]) => Some(x.max(*low).min(*high)),
             (Op::Stop | Op::Restrict(_), [x]) => Some(*x),
-            (Op::Reduce { op: Reduce::Mean | Reduce::Sum, .. }, [0.0]) => Some(0.0),
+            (Op::Reduce { op, .. }, [0.0]) if op.properties().is_linear => Some(0.0),
             _ => None,
         });
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::analysis::Analysis;
 use super::m106_loss_ignores_model::self_ratio_help;
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Binary, ExprRef, Op, Reduce, Train, Unary};
+use crate::graph::{Binary, ExprRef, Op, Train, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
@@ -121,7 +121,7 @@ fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
             }
             Op::Binary(Binary::Add | Binary::Sub) => pending.extend(&expr.args),
             Op::Unary(Unary::Neg) | Op::Restrict(_) => pending.extend(&expr.args[..1]),
-            Op::Reduce { op: Reduce::Mean | Reduce::Sum, .. } => pending.extend(&expr.args),
+            Op::Reduce { op, .. } if op.properties().is_linear => pending.extend(&expr.args),
             Op::Binary(Binary::Mul | Binary::Div) if expr.args.iter().any(is_constant) => {
                 pending.extend(expr.args.iter().filter(|a| !is_constant(a)));
             }

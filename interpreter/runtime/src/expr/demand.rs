@@ -241,7 +241,8 @@ impl<'a> Demand<'a> {
 /// The operands that make an expression 0 if all of them are; none if it has no such operands.
 fn zeroing_operands(Expr { op, args, .. }: &Expr) -> &[ExprRef] {
     match op {
-        Op::Stop | Op::Unary(Unary::Neg | Unary::Abs) | Op::Reduce { op: Reduce::Sum | Reduce::Mean, .. } => &args[..1],
+        Op::Stop | Op::Unary(Unary::Neg | Unary::Abs) => &args[..1],
+        Op::Reduce { op, .. } if op.properties().is_linear => &args[..1],
         Op::Binary(Binary::Mul | Binary::Add | Binary::Sub | Binary::Min | Binary::Max) => args,
         Op::Select => &args[1..],
         _ => &[],

@@ -3,7 +3,7 @@
 //! A sum is split only below linear operations, so the terms add up to the loss, and so do their gradients.
 
 use crate::graph::show::formula;
-use crate::graph::{Binary, BoundValue, Elem, Expr, ExprRef, Graph, LossTerm, NodeKind, Op, Reduce, Type, Unary};
+use crate::graph::{Binary, BoundValue, Elem, Expr, ExprRef, Graph, LossTerm, NodeKind, Op, Type, Unary};
 use crate::source::Sources;
 
 use super::inspection::as_written;
@@ -103,8 +103,8 @@ impl TermSearch<'_> {
     fn linear_operand(&self, expr: &Expr) -> Option<usize> {
         let is_zero = |index: usize| self.graph.expr(expr.args[index]).op == Op::Number(0.0);
         match expr.op {
-            Op::Unary(Unary::Neg) | Op::Reduce { op: Reduce::Sum | Reduce::Mean, .. } => Some(0),
-            Op::Restrict(_) | Op::Pick(_) | Op::Top { .. } => Some(0),
+            Op::Reduce { op, .. } if op.properties().is_linear => Some(0),
+            Op::Unary(Unary::Neg) | Op::Restrict(_) | Op::Pick(_) | Op::Top { .. } => Some(0),
             Op::Binary(Binary::Mul | Binary::Div) if !self.has_gradient(expr.args[1]) => Some(0),
             Op::Binary(Binary::Mul) if !self.has_gradient(expr.args[0]) => Some(1),
             // `if c then x else 0` and `if c then 0 else x` are linear in `x`.

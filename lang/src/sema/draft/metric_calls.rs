@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Binary, Const, Expr, ExprRef, Graph, Metric, Node, NodeKind, Op, Reduce, Scope, Unary};
+use crate::graph::{Binary, Const, Expr, ExprRef, Graph, Metric, Node, NodeKind, Op, Scope, Unary};
 use crate::sema::Sema;
 
 use super::finish::{Reads, add_expr_reads, add_node_reads, live_nodes};
@@ -118,7 +118,8 @@ fn remove_zero_terms(graph: &mut Graph) {
         let zero = match op {
             Op::Number(0.0) => Some(ExprRef(index as u32)),
             Op::Binary(Binary::Mul) => zero_of(0).or(zero_of(1)),
-            Op::Unary(Unary::Neg) | Op::Restrict(_) | Op::Reduce { op: Reduce::Sum | Reduce::Mean, .. } => zero_of(0),
+            Op::Unary(Unary::Neg) | Op::Restrict(_) => zero_of(0),
+            Op::Reduce { op, .. } if op.properties().is_linear => zero_of(0),
             _ => None,
         };
 
