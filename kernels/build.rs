@@ -10,4 +10,5 @@ fn main() {
         println!("cargo:rerun-if-changed={source}");
         libtorch::compiler().file(source).compile(&format!("rlhf_kernels_{name}"));
     }
+    libtorch::link_c10();
 }

@@ -11,4 +11,5 @@ fn main() {
         .include("bridge")
         .file("bridge/all.cpp")
         .compile("rlhf_comm_bridge");
+    libtorch::link_c10();
 }
