@@ -19,6 +19,7 @@ user_libtorch="${LIBTORCH:-}"
 user_python="${RLHF_PYTHON:-}"
 
 say() { printf '%s\n' "$*" >&2; }
+as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 # Prints one line for a step that takes a while and keeps its whole output in a log.
 step() { # label, log name, command…

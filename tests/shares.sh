@@ -25,4 +25,5 @@ shares=(
     "fresh-seeds pythons"
     "templates bench audit targets workflows"
     "wheel"
+    "aarch64"
 )

@@ -61,6 +61,7 @@ long_budgets() { bench/dry --budgets; }
 long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" --player agent; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }
 long_targets() { tests/targets; }
+long_aarch64() { tests/aarch64/run "$rlhf"; }
 long_workflows() { tests/workflows; }
 
 # Only on GitHub, which can reach the advisories, is it a failure not to reach them.
