@@ -91,8 +91,9 @@ impl CachedRepo {
     /// holder.
     pub fn lock(&self, etag: &str, on_wait: &dyn Fn()) -> io::Result<Option<Lock>> {
         let path = self.locks.join(format!("{etag}.lock"));
-        fs::create_dir_all(&self.locks)?;
         loop {
+            // An earlier version of rlhf removes the folder with its lock, possibly while this process waits.
+            fs::create_dir_all(&self.locks)?;
             // The lock file is group-writable, for users who share the cache.
             let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o664).open(&path)?;
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
