@@ -1,4 +1,4 @@
-"""Trains a tiny model on x86-64 and on emulated aarch64, and holds the runs equal up to rounding.
+"""Trains a tiny model on x86-64 and on emulated aarch64, and checks that the runs agree up to rounding.
 
 compare_runs.py FOLDER X86_RLHF ARM_LIBTORCH
 
@@ -26,15 +26,15 @@ def train(rlhf, environment, program, ranks, run):
     assert process.returncode == 0, f"{run.name} failed:\n{process.stdout}{process.stderr}"
 
 
-def assert_agreement(x86, arm, initial):
+def assert_agreement(program, x86, arm, initial):
     expected, actual = read_metrics(x86), read_metrics(arm)
     assert expected.keys() == actual.keys()
     assert expected[1, "step", "policy.grad_norm"] > 0 and expected[2, "step", "policy.grad_norm"] > 0
     for key, value in expected.items():
         assert is_close(key, value, actual[key], F32), f"{describe(key)} is {actual[key]} on Arm, {value} on x86"
 
-    if (x86 / "samples.jsonl").exists():
-        assert read_samples(x86) == read_samples(arm)
+    if program == "grpo":
+        assert read_samples(x86) == read_samples(arm) != {}
     assert_close_weights(x86, arm, initial, F32)
 
 
@@ -49,7 +49,7 @@ def main(folder, x86_rlhf, arm_libtorch):
             x86, arm = (folder / f"{program}-{ranks}-{cpu}" for cpu in ("x86", "arm"))
             train(x86_rlhf, os.environ, program, ranks, x86)
             train(folder / "rlhf", arm_environment, program, ranks, arm)
-            assert_agreement(x86, arm, initial)
+            assert_agreement(program, x86, arm, initial)
 
             trained = read_tensors(x86 / WEIGHTS)
             share = distance(trained, read_tensors(arm / WEIGHTS)) / distance(trained, initial)
