@@ -1,1 +1,1 @@
-"""What several kinds of measurement share."""
+"""Code shared by several benchmarks."""

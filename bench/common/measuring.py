@@ -15,7 +15,7 @@ from typing import IO, Any
 
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = ROOT / ".cache" / "bench"
-# Of each side of a comparison.
+# CPU threads of each side of a comparison.
 THREADS = 2
 RESULTS_HELP = "folder that keeps each finished measurement; name that of an interrupted run to continue it"
 

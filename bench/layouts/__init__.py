@@ -1,1 +1,1 @@
-"""What a layout per call gains, and what reallocation moves."""
+"""Benchmarks of per-call layouts and of reallocation."""

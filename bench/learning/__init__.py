@@ -1,1 +1,1 @@
-"""What programs learn: the curves and tables of docs/results."""
+"""The learning curves and result tables of docs/results."""

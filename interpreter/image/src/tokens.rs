@@ -23,7 +23,7 @@ const INDEX_BITS: usize = 12;
 
 /// Tokens of the shortest span.
 pub(crate) const MIN_TOKENS: usize = 4;
-/// Tiles along a side of an image, at most: the limit of `max_tiles` in a [`View::Tile`].
+/// Maximum number of tiles along a side of an image: the limit of `max_tiles` in a [`View::Tile`].
 pub const MAX_TILES: usize = (1 << (INDEX_BITS / 2)) - 1;
 
 /// The part of an image that a span shows, and its resolution.

@@ -1,4 +1,4 @@
-//! Raw JSON: iterates over the source text of a value's items or fields, and replaces what only Python takes for JSON.
+//! Raw JSON: iterates over the source text of a value's items or fields, and replaces Python's `NaN` and `Infinity`.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
