@@ -120,6 +120,12 @@ functions! {
     }
 }
 
+impl Reduce {
+    pub fn all() -> impl Iterator<Item = Reduce> {
+        Reduce::NAMED.iter().map(|(_, op)| *op)
+    }
+}
+
 /// Functions with arguments and rules of their own.
 const OTHERS: &[(&str, Builtin)] = &[
     ("clamp", Builtin::Clamp),

@@ -8,6 +8,7 @@ mod expr_conversations;
 mod expr_edges;
 mod expr_fixtures;
 mod expr_laws;
+mod expr_reductions;
 mod expr_selections;
 mod expr_support;
 mod family_fixtures;

@@ -1,5 +1,6 @@
 //! Sharded values: every operation that crosses responses gives the numbers of one rank, and a rank's work falls as ranks are added.
 
+use rlhf_lang::graph::{Builtin, Reduce};
 use rlhf_plan::counts::RankCounts;
 use rlhf_plan::job::rank_counts;
 
@@ -63,6 +64,52 @@ fn slow_operations_across_responses_give_the_numbers_of_one_rank() {
     for (plan, settings) in plans.iter().zip([SMALL_SIZES, &[], SMALL_SIZES]) {
         baseline.assert_matches_with(&placement(&baseline.graph, plan), &format!("{plan:?}"), settings);
     }
+}
+
+/// A program that logs reductions of tokens within responses, groups and the batch, and trains on those with a gradient.
+fn reducing_program(ops: &[Reduce]) -> String {
+    let mut loss = String::from("mean(lp)");
+    let mut metrics = vec![];
+    for op in ops {
+        let name = Builtin::Reduce(*op).name();
+        for (scope, axes) in [("response", "T"), ("group", "[G, T]"), ("batch", "[B, G, T]")] {
+            let reduced = match op {
+                Reduce::Any | Reduce::All => format!("mean(if {name}(lp > -5, {axes}) then 1 else 0)"),
+                Reduce::Std | Reduce::Var => format!("mean({name}(lp, {axes}, biased: true))"),
+                Reduce::Quantile => format!("mean({name}(lp, {axes}, 0.3))"),
+                _ => format!("mean({name}(1 + lp / 99, {axes}))"),
+            };
+            // A loss must be linear over the rows (E024).
+            if op.properties().has_gradient && scope != "batch" {
+                loss += &format!(" + {reduced}");
+            }
+            metrics.push(format!("{name}_of_{scope}: {reduced}"));
+        }
+    }
+
+    let metrics = metrics.join(", ");
+    format!(
+        r#"
+data sums = jsonl("sums.jsonl") {{ question: text }}
+model policy = causal("./model", optim: adamw(1e-3, eps: 1e-3))
+step over sums[B: 3], iterations: 2 {{
+  roll = generate(policy, question, temperature: 1, stop: ["a", "e", "i", "o", "u"])[G: 3, T: ..12]
+  train policy {{
+    lp = logp(policy, roll)
+    minimize {loss}
+    log {metrics}
+  }}
+}}
+"#
+    )
+}
+
+#[test]
+fn reductions_of_sharded_tokens_give_the_numbers_of_one_rank() {
+    // `argmax` takes no ragged axis.
+    let ops = Vec::from_iter(Reduce::all().filter(|op| *op != Reduce::Argmax));
+    let baseline = Baseline::new("reductions", &reducing_program(&ops));
+    baseline.assert_matches(&placement(&baseline.graph, &("d2", &[])), "d2");
 }
 
 /// Values of different rollouts that meet: in the terms of a loss, in a reward, and where rounds are joined.
