@@ -14,6 +14,8 @@ pub struct ReduceProperties {
     pub takes_key: bool,
     /// Whether it can be evaluated along the vocabulary.
     pub takes_vocabulary: bool,
+    /// Whether the reduction of a single number is that number. Otherwise a value without axes is refused.
+    pub keeps_scalar: bool,
 }
 
 impl Reduce {
@@ -24,14 +26,17 @@ impl Reduce {
             is_spread: false,
             takes_key: true,
             takes_vocabulary: false,
+            keeps_scalar: false,
         };
+        let keeping = ReduceProperties { keeps_scalar: true, ..plain };
         match self {
-            Reduce::Mean | Reduce::Sum => ReduceProperties { is_linear: true, takes_vocabulary: true, ..plain },
+            Reduce::Mean | Reduce::Sum => ReduceProperties { is_linear: true, takes_vocabulary: true, ..keeping },
             Reduce::Std | Reduce::Var => ReduceProperties { is_spread: true, ..plain },
-            Reduce::Min | Reduce::Max => ReduceProperties { takes_vocabulary: true, ..plain },
-            Reduce::Any | Reduce::All | Reduce::Count => ReduceProperties { has_gradient: false, ..plain },
+            Reduce::Min | Reduce::Max => ReduceProperties { takes_vocabulary: true, ..keeping },
+            Reduce::Any | Reduce::All => ReduceProperties { has_gradient: false, ..keeping },
+            Reduce::Count => ReduceProperties { has_gradient: false, ..plain },
             Reduce::Argmax => ReduceProperties { has_gradient: false, takes_key: false, ..plain },
-            Reduce::Quantile => ReduceProperties { takes_key: false, ..plain },
+            Reduce::Quantile => ReduceProperties { takes_key: false, ..keeping },
         }
     }
 }

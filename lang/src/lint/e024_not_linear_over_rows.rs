@@ -33,9 +33,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             row_reduced[e.0 as usize] = true;
 
             let is_linear = match &expr.op {
-                Op::Reduce { op, .. } => {
-                    matches!(op, Reduce::Mean | Reduce::Sum | Reduce::Count)
-                }
+                Op::Reduce { op, .. } => op.properties().is_linear || *op == Reduce::Count,
                 Op::Unary(Unary::Neg) | Op::Binary(Binary::Add | Binary::Sub) => true,
                 Op::Binary(Binary::Mul) => !(is_live(&expr.args[0]) && is_live(&expr.args[1])),
                 Op::Binary(Binary::Div) => !is_live(&expr.args[1]),

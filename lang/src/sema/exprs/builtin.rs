@@ -164,7 +164,7 @@ impl Sema<'_> {
         if op.properties().is_spread {
             slots.push(label("biased"));
         }
-        if op != Reduce::Argmax {
+        if op.properties().takes_key {
             slots.extend([label("by"), label("upto")]);
         }
         if op == Reduce::Quantile {
@@ -216,8 +216,7 @@ impl Sema<'_> {
 
         // `max(0)` was probably meant to be `max(0, x)`.
         let lacks_second_operand = pairwise.is_some() && axes_arg.is_none() && self.as_const(x).is_some();
-        if axes.is_empty() && !lacks_second_operand && !matches!(op, Reduce::Count | Reduce::Std | Reduce::Var) {
-            // A scalar is its own reduction.
+        if axes.is_empty() && !lacks_second_operand && op.properties().keeps_scalar {
             return Some(x);
         }
         if axes.is_empty() {
