@@ -3,6 +3,7 @@
 use rlhf_lang::compile::{Compiled, Request, compile};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{AxisId, Base, Graph, Model, NodeKind, Op, Sampling, Schedule, Scope, TextPrompts};
+use rlhf_lang::settings::Setting;
 
 use crate::prompts::texts;
 use crate::tasks::{assert_reports, compiled, graph, setting};
@@ -137,6 +138,37 @@ fn check_pairs(stride: usize) {
 }
 
 #[test]
+fn every_setting_has_a_comment_a_line_in_the_manual_and_a_tested_effect() {
+    let manual = include_str!("../../../docs/reference/settings.md");
+    for Setting { name, doc, .. } in Setting::all() {
+        assert!(!doc.is_empty(), "`{name}` needs a `///` comment in stdlib/std/settings.rlhf");
+        assert!(manual.contains(&format!("`{name}`")), "docs/reference/settings.md lacks `{name}`");
+
+        // Alone, `metric_calls` has no call to drop; the lint L020 has its tests.
+        let is_listed = EFFECTS.iter().any(|(word, _)| name_of(word) == name);
+        assert!(is_listed || name == "metric_calls", "`EFFECTS` in {} lacks `{name}`", file!());
+    }
+}
+
+#[test]
+fn every_setting_has_its_effect_in_some_program() {
+    // Programs, with the settings that others depend on.
+    let contexts: [(&str, &[&str]); 4] = [
+        ("grpo", &["prompts=mine.csv"]),
+        ("grpo", &["prompts=mine.csv", "lora=8", "top_k=7", "held=0.1", "eval_samples=6"]),
+        ("grpo", &["prompts=mine.csv", "score=llm_judge", "judge_model=any", "judge_url=http://localhost:1/v1"]),
+        ("sft", &["demos=mine.csv", "exact=none"]),
+    ];
+    for (word, effect) in EFFECTS {
+        let has_effect = |(program, context): &(&str, &[&str])| {
+            let others = context.iter().copied().filter(|other| name_of(other) != name_of(word));
+            compiled(program, &Vec::from_iter(others.chain([*word]))).graph.as_ref().is_some_and(effect)
+        };
+        assert!(contexts.iter().any(has_effect), "`{word}` has no effect; does stdlib/std/settings.rlhf pass it on?");
+    }
+}
+
+#[test]
 fn settings_in_pairs_have_their_effect_or_are_named() {
     check_pairs(7);
 }
@@ -228,12 +260,14 @@ fn stored_settings_without_implicit_options_keep_their_meaning() {
 fn new_setting_that_feeds_an_option_needs_only_its_declaration() {
     let shipped_settings = rlhf_stdlib::declarations("std.settings").expect("it is shipped");
     let settings =
-        shipped_settings.replace("stop: stop", "stop: stop, min_p: min_p") + "param min_p: float in 0..1 = 0\n";
+        shipped_settings.replace("stop: stop", "stop: stop, min_tokens: fewest") + "param fewest: int in 0.. = 0\n";
     let load = |path: &str| (path == "std.settings").then(|| settings.clone());
 
     let request =
-        Request { name: "grpo.rlhf", text: shipped("grpo"), overrides: &[("min_p".into(), "0.1".into())], load: &load };
-    assert!(samples_with(&compile(&request).graph.expect("it compiles"), |sampling| sampling.min_p == Some(0.1)));
+        Request { name: "grpo.rlhf", text: shipped("grpo"), overrides: &[("fewest".into(), "3".into())], load: &load };
+    let compiled = compile(&request);
+    let graph = compiled.graph.unwrap_or_else(|| panic!("{:?}", compiled.diagnostics));
+    assert!(samples_with(&graph, |sampling| sampling.min_tokens == 3));
 }
 
 #[test]
