@@ -77,11 +77,9 @@ fn library_page_matches_the_doc_comments() {
 fn code_words(pages: &[Page]) -> BTreeSet<String> {
     let mut words = BTreeSet::new();
     for page in pages {
-        for (i, part) in page.text.split('`').enumerate() {
-            if i % 2 == 1 || part.contains('\n') {
-                let identifiers = part.split(|c: char| !(c.is_alphanumeric() || c == '_'));
-                words.extend(identifiers.map(str::to_string));
-            }
+        for code in page.text.split('`').skip(1).step_by(2) {
+            let identifiers = code.split(|c: char| !(c.is_alphanumeric() || c == '_'));
+            words.extend(identifiers.map(str::to_string));
         }
     }
     words
@@ -94,7 +92,7 @@ fn manual_mentions_every_builtin() {
     assert!(names.len() > 50, "{} names", names.len());
     let words = code_words(&pages());
     let missing: Vec<String> = names.into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect();
-    assert_none("built-in names that no page of the manual has", &missing);
+    assert_none("built-in names that the manual lacks; show them in docs/language/values.md or axes.md", &missing);
 }
 
 /// The commands and flags of the command line, as its source declares them.
