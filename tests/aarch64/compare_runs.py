@@ -42,7 +42,11 @@ def main(folder, x86_rlhf, arm_libtorch):
     (folder / "reward.py").write_text(REWARD)
     initial = read_tensors(folder / "model/model.safetensors")
     # rlhf itself must find the libraries that Arm's libtorch needs.
-    arm_environment = os.environ | {"LIBTORCH": arm_libtorch, "LD_LIBRARY_PATH": "", "RLHF_RANK": str(folder / "rlhf-rank")}
+    arm_environment = os.environ | {
+        "LIBTORCH": arm_libtorch,
+        "LD_LIBRARY_PATH": "",
+        "RLHF_RANK": str(folder / "rlhf-rank"),
+    }
 
     for program in PROGRAMS:
         for ranks in (1, 2):
