@@ -12,7 +12,7 @@ use tokenizers::pre_tokenizers::metaspace::{Metaspace, PrependScheme};
 use tokenizers::processors::template::TemplateProcessing;
 use tokenizers::{AddedToken, NormalizerWrapper, Tokenizer};
 
-use super::object;
+use super::{object, read_text};
 
 /// A checkpoint's tokenizer with its configuration and named special tokens.
 pub(super) struct TokenizerFiles {
@@ -72,16 +72,17 @@ fn is_saved_by_v4(model: &Map<String, Json>) -> bool {
 
 fn read_tokenizer_json(dir: &Path) -> Result<Tokenizer> {
     let path = locate(dir, "tokenizer.json");
-    if !path.is_file() {
+    let Some(text) = read_text(&path)? else {
         let message = format!("`{}` has no tokenizer.json", dir.display());
         return Err(Box::new(failure(message).help(
             "save the tokenizer in its fast form beside the weights, as \
              `AutoTokenizer.from_pretrained(…).save_pretrained(…)` does",
         )));
-    }
+    };
 
-    let mut tokenizer =
-        Tokenizer::from_file(&path).map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
+    // `Tokenizer::from_file` is generic, and would compile the whole deserializer again in this crate.
+    let mut tokenizer: Tokenizer =
+        text.parse().map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
     // A prompt is never truncated or padded, whatever the file says.
     tokenizer.with_padding(None);
     tokenizer.with_truncation(None).map_err(|e| failure(e.to_string()))?;
