@@ -8,7 +8,7 @@ use super::batch::Batch;
 use super::loss::{Loss, Part, Role};
 use super::shape::{Dim, DimKind, SIZE, Shape};
 use super::tape::{Scalar, Tape};
-use crate::graph::{AxisId, Binary, ExprRef, KeyMatch, Op, Reduce, Selection, Unary};
+use crate::graph::{AxisId, Binary, Elem, ExprRef, KeyMatch, Op, Reduce, Selection, Unary};
 
 /// Gradients below this are rounding errors.
 pub(super) const ZERO: f64 = 1e-8;
@@ -228,7 +228,7 @@ impl<'a> Evaluation<'a> {
                     pass.read(args[1]).filter(|other_key| compare.apply(other_key.value, key.value) != 0.0)?;
                     Some(pass.read(args[0])?.value.into())
                 });
-                self.tape.reduce(op, &elements, f64::from(!biased))
+                self.tape.reduce(self.numeric_reduction(op, args[0]), &elements, f64::from(!biased))
             }),
             _ => return None,
         })
@@ -293,7 +293,13 @@ impl<'a> Evaluation<'a> {
     fn reduce(&mut self, part: &Part, op: Reduce, argument: f64) -> Option<Scalar> {
         let elements = self.along(&part.reduced, |pass| pass.read(part.operands[0]));
         let is_dropped = elements.is_empty() && part.shape.find(DimKind::Rows).is_some();
-        (!is_dropped).then(|| self.tape.reduce(op, &elements, argument))
+        (!is_dropped).then(|| self.tape.reduce(self.numeric_reduction(op, part.operands[0]), &elements, argument))
+    }
+
+    /// The tape has only numbers, all of which `count` counts. A count of booleans is their sum.
+    fn numeric_reduction(&self, op: Reduce, operand: ExprRef) -> Reduce {
+        let is_boolean = self.loss.analysis.graph.expr(operand).ty.elem == Elem::Bool;
+        if op == Reduce::Count && is_boolean { Reduce::Sum } else { op }
     }
 
     /// Resolves `top`: if the cursor is at index k of `into`, returns the index along `axis` of the k-th largest `by`.

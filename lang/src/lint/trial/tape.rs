@@ -76,7 +76,7 @@ impl Tape {
             Reduce::Sum => fold(Binary::Add),
             Reduce::Min | Reduce::All => fold(Binary::Min),
             Reduce::Max | Reduce::Any => fold(Binary::Max),
-            Reduce::Count => (elements.iter().filter(|x| x.value != 0.0).count() as f64).into(),
+            Reduce::Count => count.into(),
             Reduce::Argmax => {
                 let largest = fold(Binary::Max).value;
                 (elements.iter().position(|x| x.value == largest).unwrap_or(0) as f64).into()

@@ -91,6 +91,19 @@ fn trial_finds_sign_and_filter_mistakes_for_every_kind_of_reward() {
 }
 
 #[test]
+fn trial_counts_all_numbers_and_only_true_booleans() {
+    let cases = [
+        ("adv = r - (sum(r, G) - r) / (count(r, G) - 1)", ""),
+        ("adv = (sum(r, G) - r) / (count(r, G) - 1) - r", "less likely"),
+        ("adv = (r - mean(r, G)) * (count(index(G), G) - 3.5)", ""),
+        ("adv = (r - mean(r, G)) * (count(r > 0.5, G) + count(r < 0.5, G) - 5)", "less likely"),
+        ("adv = (r - mean(r, G)) * (count(index(G), G, by: index(G)) - 0.5)", ""),
+        ("adv = (r - mean(r, G)) * (count(r > 0.5, G, by: r) * count(r < 0.5, G, by: r) - 0.5)", "less likely"),
+    ];
+    assert_cases(&REWARDS[..1], &cases);
+}
+
+#[test]
 fn trial_accepts_costs_opponents_and_thresholds() {
     let right = [
         "adv = group_relative(-r, G)",
