@@ -1,6 +1,7 @@
-//! Every reduction against its definition, in each form that the runtime computes separately.
+//! Every reduction against its definition, in each form that the runtime or `check` computes separately.
 
-use rlhf_lang::graph::{AxisId, Elem, ExprRef, KeyMatch, Op, Reduce, Unary};
+use rlhf_lang::compile::{Request, compile};
+use rlhf_lang::graph::{AxisId, Builtin, Elem, ExprRef, KeyMatch, Op, Reduce, Unary};
 use rlhf_runtime::eval::{EvalRequest, run};
 use serde_json::{Value as Json, json};
 
@@ -163,5 +164,37 @@ fn reductions_have_the_gradient_of_their_definition() {
                 assert_close(op, &answer["grad"].pointer(row).unwrap()[position], difference);
             }
         }
+    }
+}
+
+/// Whether the trial of a loss (M145) computes `value` for a reduction of `NUMBERS`. If so, this program trains against
+/// its reward, which the trial reports.
+fn trial_computes(op: Reduce, value: f64) -> bool {
+    let name = Builtin::Reduce(op).name();
+    let fraction = if op == Reduce::Quantile { format!(", {QUANTILE}") } else { String::new() };
+    // The trial assumes a comparison of indices instead of computing it, so the elements are selected by arithmetic.
+    let terms = NUMBERS.iter().enumerate().map(|(index, x)| format!("{x} * relu(1 - abs(index(G) - {index}))"));
+    let elements = Vec::from_iter(terms).join(" + ");
+
+    let text = format!(
+        r#"data d = jsonl("d.jsonl") {{ q: text, a: text }}
+model policy = causal("model", optim: adamw(lr: 1e-6))
+step over d[B: 4], iterations: 40 {{
+  roll = generate(policy, chat(q))[G: 4, T: ..64]
+  r = if contains(roll.text, a) then 1 else 0
+  adv = (r - mean(r, G)) * (1e8 * abs({name}({elements}, G{fraction}) - {value}) - 1)
+  train policy {{ minimize -mean(adv * logp(policy, roll)) }}
+}}"#
+    );
+    let compiled = compile(&Request { name: "p.rlhf", text: &text, overrides: &[], load: &|_| None });
+    compiled.diagnostics.iter().any(|diagnostic| diagnostic.code == "M145")
+}
+
+#[test]
+fn reductions_match_their_definition_in_the_trial_of_a_loss() {
+    for op in Reduce::all().filter(|op| !takes_booleans(*op)) {
+        let expected = definition(op, &NUMBERS);
+        assert!(trial_computes(op, expected), "{op:?} does not give {expected} in lang/src/lint/trial/tape.rs");
+        assert!(!trial_computes(op, expected + 1.0), "{op:?}: the trial reports the program whatever the value");
     }
 }
