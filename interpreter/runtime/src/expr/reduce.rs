@@ -303,7 +303,7 @@ impl<'a> SegmentedInput<'a> {
             Reduce::Sum => self.sum(&zeroed)?,
             Reduce::Mean => mean()?,
             Reduce::Var => variance()?,
-            Reduce::Std => variance()?.f_sqrt()?,
+            Reduce::Std => sqrt_with_flat_zero(&variance()?)?,
             Reduce::Max => max(&self.x)?,
             Reduce::Min => min()?,
             Reduce::Quantile => self.quantile(&zeroed, q)?,

@@ -73,6 +73,12 @@ impl Reduction {
         self.build.push(Op::Reduce { op: self.op, axes: vec![*last], biased: false }, &self.args, elem, kept)
     }
 
+    fn reduced_where_scored(&mut self) -> ExprRef {
+        let is_scored = self.build.push(Op::Unary(Unary::IsScored), &self.args[..1], Elem::Bool, &self.axes);
+        self.args.push(is_scored);
+        self.reduced()
+    }
+
     /// The answer's `value`, and its `grad` with respect to the named inputs.
     fn evaluate(&self, root: ExprRef, inputs: &[(&str, Json)], grad: &[&str]) -> Json {
         let inputs = inputs.iter().map(|(name, json)| (self.build.id(name), json.clone())).collect();
@@ -118,12 +124,22 @@ fn reductions_match_their_definition_on_ragged_and_empty_rows() {
 fn reductions_leave_out_unscored_responses() {
     for op in Reduce::all().filter(|op| op.properties().has_gradient) {
         let mut reduction = Reduction::new(op, &[B, G]);
-        let is_scored = reduction.build.push(Op::Unary(Unary::IsScored), &reduction.args[..1], Elem::Bool, &[B, G]);
-        reduction.args.push(is_scored);
-        let root = reduction.reduced();
+        let root = reduction.reduced_where_scored();
 
         let answer = reduction.evaluate(root, &[("x", json!([[2.0, null, 4.0, 3.0]]))], &[]);
         assert_close(op, &answer["value"][0], definition(op, &[2.0, 4.0, 3.0]));
+    }
+}
+
+#[test]
+fn spreads_of_equal_scored_responses_have_a_gradient_of_zero() {
+    for op in Reduce::all().filter(|op| op.properties().is_spread) {
+        let mut reduction = Reduction::new(op, &[B, G]);
+        let reduced = reduction.reduced_where_scored();
+        let root = reduction.build.reduce(Reduce::Sum, reduced, &[B]);
+
+        let answer = reduction.evaluate(root, &[("x", json!([[2.0, null, 2.0, 2.0]]))], &["x"]);
+        assert_eq!(answer["grad"], json!([[0.0, 0.0, 0.0, 0.0]]), "{op:?}");
     }
 }
 
