@@ -296,7 +296,7 @@ impl<'a> Evaluation<'a> {
         (!is_dropped).then(|| self.tape.reduce(self.numeric_reduction(op, part.operands[0]), &elements, argument))
     }
 
-    /// The tape has only numbers, all of which `count` counts. A count of booleans is their sum.
+    /// The tape's reduction for `op`. The tape has no booleans, so a `count` of them is a sum.
     fn numeric_reduction(&self, op: Reduce, operand: ExprRef) -> Reduce {
         let is_boolean = self.loss.analysis.graph.expr(operand).ty.elem == Elem::Bool;
         if op == Reduce::Count && is_boolean { Reduce::Sum } else { op }

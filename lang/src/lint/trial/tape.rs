@@ -67,12 +67,12 @@ impl Tape {
         self.push(value, [(x.entry, partials[0]), (y.entry, partials[1])])
     }
 
-    /// A reduction, which is 0 over no elements. `argument` is a quantile's fraction, or Bessel's correction.
+    /// A reduction, as a run computes it. `argument` is a quantile's fraction, or Bessel's correction.
     pub fn reduce(&mut self, op: Reduce, elements: &[Scalar], argument: f64) -> Scalar {
         let count = elements.len() as f64;
         let mut fold = |op| elements.iter().copied().reduce(|a, b| self.binary(op, a, b)).unwrap_or_default();
         match op {
-            _ if elements.is_empty() => Scalar::default(),
+            _ if elements.is_empty() => f64::from(op == Reduce::All).into(),
             Reduce::Sum => fold(Binary::Add),
             Reduce::Min | Reduce::All => fold(Binary::Min),
             Reduce::Max | Reduce::Any => fold(Binary::Max),
@@ -99,7 +99,8 @@ impl Tape {
             }
             Reduce::Std => {
                 let variance = self.reduce(Reduce::Var, elements, argument);
-                self.unary(Unary::Sqrt, variance)
+                // The root's derivative is infinite at 0, where a run uses 0.
+                if variance.value == 0.0 { Scalar::default() } else { self.unary(Unary::Sqrt, variance) }
             }
             Reduce::Quantile => {
                 let mut sorted = elements.to_vec();

@@ -104,6 +104,15 @@ fn trial_counts_all_numbers_and_only_true_booleans() {
 }
 
 #[test]
+fn trial_continues_past_the_spread_of_equal_outputs() {
+    let loss = |sign: &str| {
+        let terms = "mean(lp * (r - mean(r, G))) + mean(std(lp, G))";
+        format!("train policy {{ lp = sum(logp(policy, roll), T); minimize {sign}{terms} }}")
+    };
+    assert_cases(&REWARDS[..1], &[(&loss("-"), ""), (&loss(""), "less likely")]);
+}
+
+#[test]
 fn trial_accepts_costs_opponents_and_thresholds() {
     let right = [
         "adv = group_relative(-r, G)",
