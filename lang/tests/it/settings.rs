@@ -153,7 +153,8 @@ fn every_setting_has_a_comment_a_line_in_the_manual_and_a_tested_effect() {
 #[test]
 fn every_setting_has_its_effect_in_some_program() {
     // Programs, with the settings that others depend on.
-    let contexts: [(&str, &[&str]); 4] = [
+    let contexts: [(&str, &[&str]); 5] = [
+        ("grpo", &[]),
         ("grpo", &["prompts=mine.csv"]),
         ("grpo", &["prompts=mine.csv", "lora=8", "top_k=7", "held=0.1", "eval_samples=6"]),
         ("grpo", &["prompts=mine.csv", "score=llm_judge", "judge_model=any", "judge_url=http://localhost:1/v1"]),
@@ -161,8 +162,9 @@ fn every_setting_has_its_effect_in_some_program() {
     ];
     for (word, effect) in EFFECTS {
         let has_effect = |(program, context): &(&str, &[&str])| {
-            let others = context.iter().copied().filter(|other| name_of(other) != name_of(word));
-            compiled(program, &Vec::from_iter(others.chain([*word]))).graph.as_ref().is_some_and(effect)
+            let holds_with = |words: &[&str]| compiled(program, words).graph.as_ref().is_some_and(effect);
+            let others = Vec::from_iter(context.iter().copied().filter(|other| name_of(other) != name_of(word)));
+            !holds_with(&others) && holds_with(&[&others[..], &[*word]].concat())
         };
         assert!(contexts.iter().any(has_effect), "`{word}` has no effect; does stdlib/std/settings.rlhf pass it on?");
     }
