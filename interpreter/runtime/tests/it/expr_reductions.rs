@@ -1,4 +1,4 @@
-//! Every reduction against its definition, in each form that the runtime or `check` computes separately.
+//! Every reduction against its definition, in the forms that the runtime and `check` compute separately.
 
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{AxisId, Builtin, Elem, ExprRef, KeyMatch, Op, Reduce, Unary};
@@ -183,8 +183,8 @@ fn reductions_have_the_gradient_of_their_definition() {
     }
 }
 
-/// Whether the trial of a loss (M145) computes `value` for a reduction of `NUMBERS`. If so, this program trains against
-/// its reward, which the trial reports.
+/// Whether the trial of a loss (M145) computes `value` for a reduction of `NUMBERS`. Only then does the program train
+/// against its reward, which the trial reports.
 fn trial_computes(op: Reduce, value: f64) -> bool {
     let name = Builtin::Reduce(op).name();
     let fraction = if op == Reduce::Quantile { format!(", {QUANTILE}") } else { String::new() };
