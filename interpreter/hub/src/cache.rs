@@ -196,14 +196,28 @@ fn write_if_changed(path: &Path, text: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    fn repo_in(cache: &Path) -> CachedRepo {
+        CachedRepo { folder: cache.join("model"), locks: cache.join(".locks/model"), revision: "main".into() }
+    }
+
+    #[test]
+    fn lock_succeeds_if_the_holder_removes_the_folder_of_locks() {
+        let cache = tempfile::tempdir().unwrap();
+        let repo = repo_in(cache.path());
+        let held = std::cell::Cell::new(repo.lock("a", &|| ()).unwrap());
+
+        let release = || {
+            drop(held.take());
+            fs::remove_dir(&repo.locks).unwrap();
+        };
+        assert!(repo.lock("a", &release).unwrap().is_some());
+        assert!(held.take().is_none(), "the second lock did not wait");
+    }
+
     #[test]
     fn lock_succeeds_while_other_blobs_are_locked_and_released() {
         let cache = tempfile::tempdir().unwrap();
-        let repo = CachedRepo {
-            folder: cache.path().join("model"),
-            locks: cache.path().join(".locks/model"),
-            revision: "main".into(),
-        };
+        let repo = repo_in(cache.path());
         let lock_repeatedly = |etag: &str| {
             for _ in 0..10_000 {
                 repo.lock(etag, &|| panic!("nobody else locks {etag}")).unwrap();
