@@ -10,7 +10,7 @@ use rlhf_lang::syntax::ast::ItemKind;
 use rlhf_lang::{source::FileId, syntax::parse};
 
 use super::{UPDATE, assert_none, read, root, updating};
-use crate::markdown::{Page, pages};
+use crate::markdown::{Page, pages, pages_in};
 
 /// Asserts that the section between `<!-- name -->` and `<!-- end -->` of a page is `text`, or updates it.
 fn assert_generated(name: &str, text: &str) {
@@ -85,14 +85,26 @@ fn code_words(pages: &[Page]) -> BTreeSet<String> {
     words
 }
 
+/// The built-in names of some chapters that no page has in code.
+fn unmentioned(chapters: &[Chapter], pages: &[Page]) -> Vec<String> {
+    let calls = entries().iter().filter(|e| chapters.contains(&e.chapter));
+    let names: Vec<&str> = calls.map(|e| e.name.trim_start_matches('.')).collect();
+    assert!(names.len() > 10, "{} names", names.len());
+
+    let words = code_words(pages);
+    names.into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect()
+}
+
 #[test]
 fn manual_mentions_every_builtin() {
-    let calls = entries().iter().filter(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb | Chapter::Source));
-    let names: Vec<&str> = calls.map(|e| e.name.trim_start_matches('.')).collect();
-    assert!(names.len() > 50, "{} names", names.len());
-    let words = code_words(&pages());
-    let missing: Vec<String> = names.into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect();
-    assert_none("built-in names that the manual lacks; show them in docs/language/values.md or axes.md", &missing);
+    assert_none("verbs and sources that the manual lacks", &unmentioned(&[Chapter::Verb, Chapter::Source], &pages()));
+
+    // Other pages use words such as `norm` in another sense.
+    let functions = unmentioned(&[Chapter::Operator], &pages_in("docs/language"));
+    assert_none(
+        "built-in functions that the manual lacks; show them in docs/language/values.md or axes.md",
+        &functions,
+    );
 }
 
 /// The commands and flags of the command line, as its source declares them.
