@@ -15,6 +15,9 @@ def negative(response):
 def unscored(response):
     return None
 
+def has_types_of_file(response, label, demonstration=None):
+    return isinstance(label, int) and demonstration in (None, str(label))
+
 def always(response):
     return 1 + sum(response.encode()) % 7
 """
@@ -55,6 +58,13 @@ class Hybrid(Scene):
 
         self.assertGreater(run.metrics[0]["policy.grad_norm"], 0)
         self.assertEqual(run.evals[0]["held_reward"], 0)
+
+    def test_reward_gets_the_column_of_demonstrations_as_the_file_has_it(self):
+        write_rows("rows.jsonl", [{"prompt": f"what is {row}?", "label": 7 + row % 2} for row in range(8)])
+        run = self.train("hpt", *ROWS, "prompts.demonstration=label", "score=reward.py:has_types_of_file", "held=0.25")
+
+        self.assertEqual([step["reward"] for step in run.metrics], [1, 1])
+        self.assertEqual(run.evals[0]["held_reward"], 1)
 
     def test_unnamed_column_is_an_error_that_names_the_setting(self):
         code, output = command("check", "hpt", *ROWS, "score=reward.py:never", "--format=json")

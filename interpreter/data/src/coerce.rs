@@ -31,7 +31,10 @@ pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str
             let same = |c: &Column| c.source == *source && c.elem == elem;
             column.elem != elem && data.columns.iter().any(same)
         };
+        // So does a number that only the algorithm reads as text: the task's reward gets it as under any other algorithm.
+        let is_borrowed = column.is_added && column.name != *source && cell.is_number();
         let coerced = match column.elem {
+            Elem::Text if is_borrowed && data.options.reads_all_columns => None,
             _ if is_also_read_as(Elem::Text) || is_also_read_as(Elem::Json) => None,
             Elem::Json if data.format == DataFormat::Csv => cell.as_str().and_then(parse_json_cell),
             // A workbook has its own numbers and booleans, but no lists.

@@ -181,9 +181,11 @@ impl Row {
         forms::restore_texts(data, &mut cells);
 
         // Add aliases: first the new names of mapped columns, then lower-case names such as `answer` for `Answer`.
-        let renamed = mapped_columns(data)
-            .filter(|column| column.source != rlhf_graph::NO_DATA)
-            .filter_map(|column| Some((column.name.clone(), cells.get(&column.source)?.clone())));
+        let renamed = mapped_columns(data).filter(|column| column.source != rlhf_graph::NO_DATA).filter_map(|column| {
+            let cell = cells.get(&column.source)?;
+            let cast = if column.is_added { coerce::cast(column.elem, cell, &|| None) } else { None };
+            Some((column.name.clone(), cast.unwrap_or_else(|| cell.clone())))
+        });
         cells.extend(Vec::from_iter(renamed));
 
         let respelled = cells.iter().filter_map(|(name, cell)| Some((headers::parameter_name(name)?, cell.clone())));

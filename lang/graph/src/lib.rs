@@ -366,6 +366,9 @@ pub struct Column {
     pub elem: Elem,
     /// The declaration.
     pub span: Span,
+    /// Whether the task has this column only because the algorithm imports it, as `hpt` does `demonstration`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_added: bool,
 }
 
 /// A number carried between iterations.

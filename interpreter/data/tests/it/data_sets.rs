@@ -23,6 +23,7 @@ fn declared(format: &str, path: &str, columns: &[(&str, Elem)]) -> Data {
         source: (*name).into(),
         elem: *elem,
         span: Span::default(),
+        is_added: false,
     };
     Data {
         name: "train".into(),

@@ -32,8 +32,13 @@ fn load_keeps_rows_on_disk() {
     std::fs::write(dir.path().join("d.csv"), table).unwrap();
 
     for format in ["jsonl", "csv"] {
-        let column =
-            |(name, elem): (&str, Elem)| Column { name: name.into(), source: name.into(), elem, span: Span::default() };
+        let column = |(name, elem): (&str, Elem)| Column {
+            name: name.into(),
+            source: name.into(),
+            elem,
+            span: Span::default(),
+            is_added: false,
+        };
         let data = Data {
             name: "d".into(),
             format: DataFormat::named(format).expect("a format"),

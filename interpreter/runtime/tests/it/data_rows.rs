@@ -12,8 +12,13 @@ fn values_follow_the_row_order_of_the_batch() {
                 {\"i\": null, \"b\": false, \"c\": []}\n";
     std::fs::write(dir.path().join("d.jsonl"), text).unwrap();
 
-    let column =
-        |(name, elem): (&str, Elem)| Column { name: name.into(), source: name.into(), elem, span: Span::default() };
+    let column = |(name, elem): (&str, Elem)| Column {
+        name: name.into(),
+        source: name.into(),
+        elem,
+        span: Span::default(),
+        is_added: false,
+    };
     let data = Data {
         name: "train".into(),
         format: DataFormat::Jsonl,

@@ -112,6 +112,7 @@ impl Sema<'_> {
                 source: column.from.as_ref().map_or(&column.name.text, |(s, _)| s).clone(),
                 elem,
                 span: column.name.span,
+                is_added: self.is_added_column(column),
             });
         }
         Some(columns)

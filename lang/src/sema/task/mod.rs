@@ -70,6 +70,13 @@ impl Sema<'_> {
         is_task(self.graph.data[data.0 as usize].span.file) == is_task(at.file)
     }
 
+    /// Whether a declared column is one that the task got because the program imports it.
+    pub(crate) fn is_added_column(&self, declared: &ast::Column) -> bool {
+        let is_added = self.task.as_ref().is_some_and(|task| task.added_columns.contains(&declared.name.text));
+        // The name of a mapped column has the span of the setting that maps it.
+        is_added && Some(declared.ty.span.file) == self.task_file()
+    }
+
     /// The value of a name that the program imports from its task: a function without arguments, or else a column.
     pub(crate) fn task_value(&mut self, name: &str, span: Span) -> Option<Val> {
         let task = self.task.as_ref()?;

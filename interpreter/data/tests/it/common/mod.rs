@@ -20,6 +20,7 @@ pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
                 source: (*name).into(),
                 elem: *elem,
                 span: Span::default(),
+                is_added: false,
             })
             .collect(),
         span: Span::default(),
