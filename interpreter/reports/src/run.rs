@@ -65,7 +65,7 @@ pub struct Run {
     /// The latest recorded batches.
     pub batches: Vec<BatchRecord>,
     pub history: History,
-    /// What the program says about its metrics; empty if the stored program does not compile.
+    /// The facts about the program's metrics; empty if the stored program does not compile.
     pub facts: MetricFacts,
 }
 

@@ -1,4 +1,4 @@
-//! What is known about a metric beyond its values: the direction in which it improves, and where it starts.
+//! The facts about a metric beyond its values: the direction in which it improves, and where it starts.
 
 use crate::{Forward, ForwardOutput, Graph, HELD_MEASURE, Metric, ModelKind, NodeKind, RewardOrigin, Scope};
 

@@ -1,4 +1,4 @@
-//! What the responses of one evaluation show: whether a constant answer would do as well, and which failure is paid best.
+//! The findings in the responses of one evaluation: whether a constant answer would do as well, and which failure is paid best.
 //!
 //! No reward is called here, so the findings rest on the stored rows alone.
 

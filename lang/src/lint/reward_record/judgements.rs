@@ -1,4 +1,4 @@
-//! What each expression says about sampled responses.
+//! The judgements of sampled responses that each expression contains.
 //!
 //! A *judgement* is a number or a boolean about one response, computed from that response and its row alone. A reward
 //! is a judgement. An advantage is not, because it compares responses.
