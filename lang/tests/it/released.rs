@@ -29,7 +29,10 @@ fn metrics(graph: &Graph) -> BTreeSet<&str> {
 fn outline(graph: &Graph) -> String {
     let models = Vec::from_iter(graph.models.iter().map(|m| (&m.name, m.kind.checkpoint(), &m.lora, m.image_tokens)));
     // The axis of `gdpo`'s one reward adds no size, and neither do the rows that `ppo` trains after the critic's warm-up.
-    let unsized_axes = [("R", AxisSize::Fixed(1)), ("D", AxisSize::Subset(None))];
+    let mut unsized_axes = vec![("R", AxisSize::Fixed(1))];
+    if graph.params.iter().any(|param| param.name == "critic_warmup") {
+        unsized_axes.push(("D", AxisSize::Subset(None)));
+    }
     let axes = (0..graph.axes.len() as u32).map(AxisId);
     let sized = axes.filter(|axis| !unsized_axes.contains(&(graph.axis(*axis).name.as_str(), graph.axis(*axis).size)));
     let sizes = Vec::from_iter(sized.map(|axis| graph.most(axis)));
