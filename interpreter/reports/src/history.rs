@@ -42,11 +42,16 @@ pub struct Change {
 impl History {
     /// The last of a phase's `reports`, between which nothing has changed that they measure.
     pub fn comparable<'r>(&self, phase: Phase, reports: &'r [Report]) -> &'r [Report] {
+        self.since_change(phase, reports, reports.last().map_or(0, |last| last.iteration))
+    }
+
+    /// A phase's `reports` from the latest change that applies to `iteration`.
+    pub(crate) fn since_change<'r>(&self, phase: Phase, reports: &'r [Report], iteration: usize) -> &'r [Report] {
         let starts = self.changes.iter().filter_map(|change| match phase {
             Phase::Evaluation => change.measured_from,
             Phase::Training => Some(change.after_iteration.saturating_add(1)),
         });
-        let start = starts.filter(|start| reports.last().is_some_and(|last| last.iteration >= *start)).max();
+        let start = starts.filter(|start| *start <= iteration).max();
         &reports[reports.partition_point(|report| Some(report.iteration) < start)..]
     }
 }

@@ -7,6 +7,10 @@ use rlhf_plan::job::Report;
 
 use crate::metrics::Series;
 
+/// The iterations at the start and at the end of a run whose means are compared.
+pub(crate) const FIRST_ITERATIONS: usize = 5;
+pub(crate) const LAST_ITERATIONS: usize = 10;
+
 /// A metric at the start and at the end of a run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Summary {
@@ -47,7 +51,7 @@ impl Series {
     pub fn summary(&self) -> Summary {
         let (points, start, first_window, last_window) = match self.steps.len() {
             0 => (&self.evals, self.first_compared_eval, 1, 1),
-            _ => (&self.steps, self.first_compared_step, 5, 10),
+            _ => (&self.steps, self.first_compared_step, FIRST_ITERATIONS, LAST_ITERATIONS),
         };
         let points = &points[points.partition_point(|(iteration, _)| *iteration < start)..];
         let count = points.len();

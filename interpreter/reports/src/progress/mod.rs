@@ -9,6 +9,7 @@ mod ties;
 
 use std::collections::BTreeSet;
 
+use rlhf_formats::reward_spread::RewardSpread;
 use rlhf_graph::diag::{Code, Level};
 use rlhf_plan::job::Report;
 
@@ -16,10 +17,9 @@ use crate::diagnostics::RunDiagnostic;
 use crate::held_out::HeldOut;
 use crate::metrics::Phase;
 use crate::run::Run;
-use crate::summary::mean;
+use crate::summary::{FIRST_ITERATIONS, LAST_ITERATIONS, mean};
 use concern::MOSTLY_TRUNCATED;
 pub use concern::{Concern, Stall, TieLevel};
-use results::{FIRST_ITERATIONS, LAST_ITERATIONS};
 pub use ties::Teaching;
 use ties::TieHistory;
 
@@ -36,6 +36,8 @@ pub struct ProgressGuard {
     run: Run,
     /// Whether the previous evaluation after training began had one response to nearly all prompts.
     was_constant: bool,
+    /// The last evaluation of an earlier launch, until its rows have been read for `was_constant`.
+    before_resuming: Option<Report>,
     /// Each concern of this launch so far, as its code, its level and the name of its scorer, if it has one.
     raised: BTreeSet<(Code, Level, Option<String>)>,
 }
@@ -43,22 +45,20 @@ pub struct ProgressGuard {
 impl ProgressGuard {
     /// `earlier` has the facts about the program's metrics, and the reports and the history of a resumed run so far.
     pub fn new(teaching: Teaching, last_iteration: usize, earlier: &Run) -> ProgressGuard {
-        let first_evaluation = earlier.comparable(Phase::Evaluation).first().cloned();
+        // After a change, such as that of a branch, earlier iterations say nothing about the later ones.
+        let steps = earlier.history.since_change(Phase::Training, &earlier.steps, usize::MAX);
+        let evals = earlier.history.since_change(Phase::Evaluation, &earlier.evals, usize::MAX);
+
         let mut guard = ProgressGuard {
             teaching,
             last_iteration,
             ties: TieHistory::default(),
-            run: Run { facts: earlier.facts.clone(), evals: Vec::from_iter(first_evaluation), ..Run::default() },
+            run: Run { facts: earlier.facts.clone(), evals: Vec::from_iter(evals.first().cloned()), ..Run::default() },
             was_constant: false,
+            before_resuming: evals.last().cloned(),
             raised: BTreeSet::new(),
         };
-
-        // After a change, such as that of a branch, earlier iterations say nothing about the later ones.
-        let changed_after = earlier.history.changes.iter().map(|change| change.after_iteration).max();
-        let steps = earlier.steps.iter().filter(|report| Some(report.iteration) > changed_after);
-        steps.for_each(|report| guard.record(report));
-        let measured_from = earlier.history.changes.iter().filter_map(|change| change.measured_from).max();
-        guard.run.evals.retain(|report| Some(report.iteration) >= measured_from);
+        steps.iter().for_each(|report| guard.record(report));
         guard
     }
 
@@ -73,13 +73,13 @@ impl ProgressGuard {
 
     /// The new concerns after an evaluation. `read` returns the text of the stored rows of an iteration.
     pub fn after_evaluation(&mut self, report: &Report, read: impl Fn(usize) -> String) -> Vec<Concern> {
-        self.run.evals.truncate(1);
-        self.run.evals.push(report.clone());
-        let [first, _] = &self.run.evals[..] else { return vec![] };
-        if first.iteration == report.iteration {
+        if let Some(previous) = self.before_resuming.take().filter(|previous| previous.iteration < report.iteration) {
+            self.was_constant =
+                self.compare_with_first(&previous, &read) && self.run.held_out.common_response.is_some();
+        }
+        if !self.compare_with_first(report, &read) {
             return vec![];
         }
-        self.run.held_out = HeldOut::read(&self.run, &[first.iteration, report.iteration], read);
 
         // A model that learns labels often gives one of them for a while. It stays there if sampling finds no others.
         let constant = results::constant_answer(&self.run);
@@ -97,6 +97,22 @@ impl ProgressGuard {
         // An exploit is often one response to all prompts, and then it is the better explanation.
         let about_responses = results::exploited(&self.run).or(constant.filter(|_| is_lasting && !never_succeeds));
         self.new_among(about_responses.into_iter().chain(results::chosen_less_likely(&self.run)).collect())
+    }
+
+    /// The rewards of the latest iterations; `None` for a program without a reward.
+    pub fn latest_rewards(&self) -> Option<RewardSpread> {
+        self.ties.latest(FIRST_ITERATIONS)
+    }
+
+    /// Compares an evaluation with the first one. Returns false if it is the first.
+    fn compare_with_first(&mut self, report: &Report, read: impl Fn(usize) -> String) -> bool {
+        self.run.evals.truncate(1);
+        self.run.evals.push(report.clone());
+        let first = self.run.evals[0].iteration;
+        if first != report.iteration {
+            self.run.held_out = HeldOut::read(&self.run, &[first, report.iteration], read);
+        }
+        first != report.iteration
     }
 
     fn record(&mut self, report: &Report) {
@@ -124,15 +140,16 @@ impl Run {
     /// Whether the end of the run shows that the cause of a warning has passed.
     pub fn has_passed(&self, warning: &RunDiagnostic) -> bool {
         let Some(code) = Code::parse(&warning.code) else { return false };
-        let first_later = self.steps.partition_point(|report| report.iteration <= warning.iteration);
-        let (earlier_steps, later_steps) = self.steps.split_at(first_later);
+        let steps = self.history.since_change(Phase::Training, &self.steps, warning.iteration);
+        let first_later = steps.partition_point(|report| report.iteration <= warning.iteration);
+        let (earlier_steps, later_steps) = steps.split_at(first_later);
         let is_evaluated_later = self.evals.last().is_some_and(|report| report.iteration > warning.iteration);
         let has_later_responses = is_evaluated_later && self.held_out.has_sampled_rows;
         let has_later_steps = later_steps.len() >= FIRST_ITERATIONS;
 
         match code {
             Code::NothingLearnt => {
-                let ties = TieHistory::of(&self.steps);
+                let ties = TieHistory::of(steps);
                 // Older runs have not logged the spread of their rewards.
                 let is_known = ties.has_rewards() || self.facts.step_rewards.is_empty();
                 is_known && ties.has_recovered(&TieHistory::of(earlier_steps))

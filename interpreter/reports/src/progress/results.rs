@@ -6,11 +6,8 @@ use super::concern::Concern;
 use crate::held_out::{CommonResponse, Gain};
 use crate::metrics::Phase;
 use crate::run::Run;
-use crate::summary::mean;
+use crate::summary::{FIRST_ITERATIONS, LAST_ITERATIONS, mean};
 
-/// The iterations at the start and at the end of a run whose means are compared, as in its summary.
-pub(super) const FIRST_ITERATIONS: usize = 5;
-pub(super) const LAST_ITERATIONS: usize = 10;
 /// Standard errors by which a change is clear. The guard looks many times in a run, so two would raise false alarms.
 const CLEAR: f64 = 3.0;
 /// Standard errors by which a measure may rise, and still count as unchanged.

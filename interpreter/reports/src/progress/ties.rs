@@ -166,7 +166,7 @@ impl TieHistory {
     }
 
     /// The rewards of the last `iterations`.
-    fn latest(&self, iterations: usize) -> Option<RewardSpread> {
+    pub fn latest(&self, iterations: usize) -> Option<RewardSpread> {
         self.recent.iter().rev().take(iterations).map(|iteration| iteration.spread).reduce(RewardSpread::merged)
     }
 

@@ -4,7 +4,7 @@ use rlhf_formats::eval_row::EvalRow;
 use rlhf_formats::reward_spread::RewardSpread;
 use rlhf_graph::MetricFacts;
 use rlhf_plan::job::Report;
-use rlhf_reports::{Concern, HeldOut, ProgressGuard, Run, RunDiagnostic, Stall, Teaching, TieLevel};
+use rlhf_reports::{Change, Concern, HeldOut, History, ProgressGuard, Run, RunDiagnostic, Stall, Teaching, TieLevel};
 
 use crate::coverage::Random;
 
@@ -96,6 +96,23 @@ fn stall_has_passed_only_after_a_real_recovery() {
 }
 
 #[test]
+fn stall_is_judged_without_the_iterations_before_a_change() {
+    // The parent's reward went up to 10. Under the branch's reward of 0 or 1, the model stalls and then masters its rows.
+    let reward = |at: usize, response: usize| match at {
+        ..=10 => 10.0 * f64::from(response.is_multiple_of(2)),
+        11..=15 => 0.0,
+        _ => 1.0,
+    };
+    let steps = (1..=30).map(|at| iteration(at, &Vec::from_iter((0..32).map(|response| reward(at, response))), 8));
+    let change = Change { after_iteration: 10, items: vec![], measured_from: None };
+    let history = History { changes: vec![change], ..History::default() };
+    let warning = serde_json::json!({ "iteration": 15, "level": "warning", "code": "R405", "message": "" });
+    let warning: RunDiagnostic = serde_json::from_value(warning).expect("it is a diagnostic");
+
+    assert!(Run { steps: steps.collect(), history, ..Run::default() }.has_passed(&warning));
+}
+
+#[test]
 fn guard_leaves_a_large_batch_with_few_informative_groups_alone() {
     let rewards = Vec::from_iter((0..512 * 8).map(|response| f64::from(response % 400 == 0)));
     let mut guard = guard(Teaching::RewardsOnly, 30);
@@ -161,6 +178,20 @@ fn guard_names_a_constant_answer_only_if_it_lasts() {
 
     let one_label = vec![("red", "red"); 100];
     assert!(concerns(&[untrained, one_label.clone(), one_label]).concat().is_empty());
+}
+
+#[test]
+fn guard_names_a_constant_answer_across_a_resume() {
+    let stored = [evaluation(0, &balanced(|_, _| "")), evaluation(10, &balanced(|_, _| "red"))];
+    let (report, rows) = evaluation(20, &balanced(|_, _| "red"));
+    let read = |at: usize| stored.get(at / 10).map_or(&rows, |(_, rows)| rows).clone();
+    let resumed_after = |evaluations: usize| {
+        let evals = stored[..evaluations].iter().map(|(report, _)| report.clone()).collect();
+        ProgressGuard::new(Teaching::RewardsOnly, 60, &Run { evals, ..Run::default() }).after_evaluation(&report, read)
+    };
+
+    assert!(matches!(resumed_after(2)[..], [Concern::ConstantAnswer { .. }]));
+    assert!(resumed_after(1).is_empty());
 }
 
 #[test]
