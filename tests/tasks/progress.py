@@ -101,6 +101,12 @@ class Stalls(Progress):
         without_threshold = [word for word in shlex.split(advised) if word != "success=1"]
         self.assertIn("`success=1`", self.output(*without_threshold, "--no-save", out="unadvised"))
 
+    def test_advice_for_an_unearned_part_counts_the_other_parts_as_failures(self):
+        score = "score=reward.py:never,reward.py:checksum"
+        output = self.output("grpo", *TASK, score, "steps=5", "--no-save")
+        self.assertIn(("R416", 5), self.warnings())
+        self.assertRegex(" ".join(output.split()), "rlhf run hpt .* success=1 ")
+
     def test_stall_is_found_at_the_same_iteration_under_any_plan_and_across_a_stop(self):
         words = ["grpo", *TASK, "score=reward.py:collapsing", "steps=14"]
         self.output(*words, "--no-save")

@@ -13,6 +13,7 @@ use rlhf_lang::settings::Setting;
 use rlhf_lang::source::FileId;
 use rlhf_plan::job::{Job, Report, SAMPLES};
 use rlhf_reports::{Concern, ProgressGuard, Stall, Teaching, TieLevel};
+use serde::Deserialize;
 
 use super::RunSummary;
 use crate::{Program, RunDir, shell};
@@ -142,16 +143,23 @@ impl ProgressWarnings {
         if spread.highest > 0.0 || self.graph.trains_on_given_responses() {
             return advice.into();
         }
-        format!("{advice}. If the model is never right, it has nothing to reinforce. {}", self.cold_start_advice(0.0))
+        // No response has earned this part of the reward, so even the best total is that of a wrong response.
+        let wrong = self.latest_rewards().map_or(0.0, |rewards| rewards.highest);
+        format!("{advice}. If the model is never right, it has nothing to reinforce. {}", self.cold_start_advice(wrong))
     }
 
     fn constant_answer_advice(&self) -> String {
         let remedy = if self.graph.trains_on_given_responses() {
             "Check that each prompt has what is needed to tell its answer. If so, train for more `steps=`".into()
         } else {
-            self.cold_start_advice(0.0)
+            // The constant answer is wrong for some prompts, and gets the lowest reward there.
+            self.cold_start_advice(self.latest_rewards().map_or(0.0, |rewards| rewards.lowest))
         };
         format!("any gain is only that of a constant answer. {remedy}")
+    }
+
+    fn latest_rewards(&self) -> Option<RewardSpread> {
+        self.guard.as_ref()?.latest_rewards()
     }
 
     fn number_param(&self, name: &str) -> Option<f64> {
@@ -214,12 +222,17 @@ impl ProgressWarnings {
     }
 }
 
+/// The field of a stored row that names its `eval` block.
+#[derive(Deserialize)]
+struct RowOrigin {
+    eval: usize,
+}
+
 /// The first stored rows of each `eval` block that ran after an iteration.
 fn first_rows(dir: &RunDir, iteration: usize) -> String {
     let mut rows_of_block = HashMap::new();
     let is_among_first = |line: &String| {
-        // A line begins with its iteration and the index of its block.
-        let block = String::from_iter(line.split(',').take(2));
+        let block = serde_json::from_str::<RowOrigin>(line).ok().map(|origin| origin.eval);
         *rows_of_block.entry(block).and_modify(|rows| *rows += 1).or_insert(1) <= MAX_ROWS
     };
     dir.lines(&eval_rows::path("".as_ref(), iteration).to_string_lossy()).filter(is_among_first).collect()
