@@ -85,6 +85,20 @@ pub fn is_snapshot(dir: &Path) -> bool {
     dir.parent().is_some_and(|parent| parent.ends_with("snapshots"))
 }
 
+/// The blob of the hub's cache that a file of a snapshot links to.
+pub fn cached_blob(file: &Path) -> Option<PathBuf> {
+    let target = file.canonicalize().ok().filter(|_| file.is_symlink())?;
+    target.parent()?.ends_with("blobs").then_some(target)
+}
+
+/// The way to replace a damaged file. Deleting only the link in a snapshot would bring the same blob back.
+pub fn replacement_advice(file: &Path) -> String {
+    match cached_blob(file) {
+        Some(blob) => format!("delete {}, and the next run with the model's id downloads it again", blob.display()),
+        None => "copy or download the file again".into(),
+    }
+}
+
 /// The path of a checkpoint's file, which need not exist. If only [`COMPAT_FOLDER`] has a [`TOKENIZER`], the tokenizer files there
 /// take precedence over those at the top level.
 pub fn locate(dir: &Path, name: &str) -> PathBuf {

@@ -68,7 +68,7 @@ pub fn of_checkpoint(dir: &Path) -> Result<Option<Header>> {
 fn of_file(path: &Path) -> Result<Header> {
     read_entries(path).map_err(|e| {
         let error = Error::new(format!("`{}` is not a safetensors file: {e}", path.display()));
-        error.help("copy or download the file again").caused_by(&e)
+        error.help(files::replacement_advice(path)).caused_by(&e)
     })
 }
 
@@ -84,8 +84,14 @@ fn read_entries(path: &Path) -> io::Result<Header> {
     (&handle).take(u64::from_le_bytes(length).min(files::MAX_HEADER_BYTES)).read_to_end(&mut json)?;
     let metadata: Metadata = serde_json::from_slice(&json)?;
     let start = 8 + json.len() as u64;
-    if handle.metadata()?.len() < start.saturating_add(metadata.data_len() as u64) {
-        return Err(io::Error::other("it is truncated"));
+    // The format requires the tensors to cover the file exactly. In a longer file they may have been shifted.
+    let end = start.saturating_add(metadata.data_len() as u64);
+    match handle.metadata()?.len() {
+        size if size < end => return Err(io::Error::other("it is truncated")),
+        size if size > end => {
+            return Err(io::Error::other(format!("it has {size} bytes, and its tensors end at {end}")));
+        }
+        _ => {}
     }
 
     let file = Arc::new(OpenFile { path: path.into(), handle });

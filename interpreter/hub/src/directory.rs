@@ -1,7 +1,7 @@
 //! Required files of a checkpoint directory, and advice if some are missing.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::files;
 use rlhf_graph::{Init, Model};
@@ -51,6 +51,16 @@ pub fn missing(dir: &Path, parts: Parts) -> Vec<String> {
         missing.push("tokenizer.json".to_string());
     }
     missing
+}
+
+/// The weight files that a rank reads.
+pub fn weight_files(dir: &Path) -> Vec<PathBuf> {
+    let single = dir.join(files::WEIGHTS);
+    if single.is_file() {
+        return vec![single];
+    }
+    let index = std::fs::read_to_string(dir.join(files::INDEX)).unwrap_or_default();
+    shards(&index).iter().map(|shard| dir.join(shard)).collect()
 }
 
 /// Returns the help line for an incomplete checkpoint.

@@ -9,6 +9,7 @@ mod dataset;
 mod directory;
 mod error;
 mod fetch;
+mod integrity;
 mod local;
 mod preview;
 pub mod progress;
@@ -39,7 +40,7 @@ pub use local::{local_config, local_tokenizer, portable_name};
 /// The model that the shipped programs train.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
-/// Finds or downloads the parts of a checkpoint. Fails for an unsupported model.
+/// Finds or downloads the parts of a checkpoint. Fails for an unsupported model, and for damaged weights in the cache.
 pub fn resolve(
     checkpoint: &str,
     span: Span,
@@ -54,10 +55,18 @@ pub fn resolve(
         Some(path) => path,
         None => from_hub(checkpoint, span, parts, Weights::Fetch, observer).map_err(|e| e.diagnostic)?,
     };
-    match unloadable::refusal(checkpoint, &directory, span) {
-        Some(refusal) => Err(Box::new(refusal)),
-        None => Ok(directory),
+    if let Some(refusal) = unloadable::refusal(checkpoint, &directory, span) {
+        return Err(Box::new(refusal));
     }
+    if parts == Parts::All {
+        check_weights(&directory, span, observer)?;
+    }
+    Ok(directory)
+}
+
+/// Fails if a checkpoint's weights are in the cache and damaged.
+pub fn check_weights(directory: &Path, span: Span, observer: &dyn Observer) -> Result<(), Box<Diagnostic>> {
+    integrity::check_weights(directory, observer).map_err(|error| Box::new(unloadable::diagnostic(error, span)))
 }
 
 /// Whether a checkpoint is a hub id rather than a path.

@@ -561,9 +561,7 @@ fn interrupt_ends_a_download_and_keeps_the_partial_file() {
     command.stdout(std::process::Stdio::null());
     let mut child = command.spawn().expect("rlhf starts");
 
-    let name = mock_hub::hash("the second half");
-    let part = scene.path(&format!("hub/models--org--small/blobs/{name}.incomplete"));
-    while std::fs::read(&part).unwrap_or_default() != b"the " {
+    while partial_files(&scene) != [b"the "] {
         assert!(child.try_wait().expect("a process").is_none(), "it ended");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
@@ -577,6 +575,51 @@ fn interrupt_ends_a_download_and_keeps_the_partial_file() {
     assert_eq!(run(&scene, &hub, "second").code, 0);
     let requests = hub.take_requests();
     assert!(requests.iter().any(|request| request.range.as_deref() == Some("bytes=4-")));
+    assert!(partial_files(&scene).is_empty());
+}
+
+/// The contents of the partial downloads in the cache.
+fn partial_files(scene: &Scene) -> Vec<Vec<u8>> {
+    let entries = std::fs::read_dir(scene.path("hub/models--org--small/blobs")).into_iter().flatten().flatten();
+    let partial = entries.map(|entry| entry.path()).filter(|path| path.extension() == Some("incomplete".as_ref()));
+    partial.filter_map(|path| std::fs::read(path).ok()).collect()
+}
+
+#[test]
+fn download_is_safe_from_a_writer_that_its_lock_does_not_exclude() {
+    use std::io::Write;
+
+    let scene = Scene::scripted();
+    let hub = with_model(&scene);
+    let blob = format!("hub/models--org--small/blobs/{}", mock_hub::hash("the second half"));
+    scene.write(&format!("{blob}.incomplete"), "the sec");
+    let mut other_machine =
+        std::fs::File::options().append(true).open(scene.path(&format!("{blob}.incomplete"))).unwrap();
+
+    assert_eq!(run(&scene, &hub, "first").code, 0);
+    other_machine.write_all(b"ond half").unwrap();
+    assert_eq!(scene.read(&blob), "the second half");
+}
+
+#[test]
+fn damaged_weights_in_the_cache_are_named_with_the_way_to_replace_them() {
+    for damaged in ["the second hal", "the sec the second half", "the sekond half"] {
+        let scene = Scene::scripted();
+        let hub = with_model(&scene);
+        assert_eq!(run(&scene, &hub, "first").code, 0);
+        let name = mock_hub::hash("the second half");
+        let blob = format!("hub/models--org--small/blobs/{name}");
+        scene.write(&blob, damaged);
+
+        let refused = run(&scene, &hub, "second");
+        let output = printed(&refused).replace(['│', ' ', '\n'], "");
+        assert_eq!(refused.code, 1, "{output}");
+        assert!(output.contains("model-2-of-2.safetensors`isdamaged") && output.contains(&blob), "{output}");
+
+        std::fs::remove_file(scene.path(&blob)).unwrap();
+        assert_eq!(run(&scene, &hub, "third").code, 0);
+        assert_eq!(scene.read(&blob), "the second half");
+    }
 }
 
 #[test]

@@ -33,6 +33,9 @@ pub fn checkpoints(
         let model_index = preceding.len();
         let original = earlier.and_then(|job| job.checkpoints.get(model_index)).filter(|dir| !dir.is_empty());
         if let Some(kept) = original.filter(|dir| hub::has_parts(Path::new(dir), parts)) {
+            if parts == Parts::All {
+                hub::check_weights(Path::new(kept), span, observer)?;
+            }
             return Ok(kept.into());
         }
 

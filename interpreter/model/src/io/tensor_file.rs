@@ -49,7 +49,7 @@ impl SafetensorsFile {
     pub(crate) fn open(path: &Path) -> Result<Arc<SafetensorsFile>> {
         let broken = |problem: String| {
             let fault = Fault::new(format!("`{}` {problem}", path.display()));
-            fault.help("copy or download the file again")
+            fault.help(rlhf_checkpoint::files::replacement_advice(path))
         };
         let mut file = File::open(path).map_err(|e| Fault::io(format!("cannot read `{}`", path.display()), &e))?;
         let size = file.metadata()?.len();
@@ -79,6 +79,9 @@ impl SafetensorsFile {
         let end = start + metadata.data_len() as u64;
         if end > size {
             return Err(broken(format!("is truncated: it has {size} bytes and its tensors need {end}")));
+        }
+        if end < size {
+            return Err(broken(format!("is damaged: it has {size} bytes and its tensors end at {end}")));
         }
 
         let tensors = metadata.tensors();

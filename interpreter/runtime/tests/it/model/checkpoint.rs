@@ -241,6 +241,14 @@ fn load_rejects_truncated_missing_and_foreign_files() -> Outcome {
         assert!(message.starts_with("`DIR/model.safetensors` is truncated: "), "{message}");
     }
 
+    // A download that was resumed wrongly has some bytes twice.
+    let dir = copied("llama-tied-gqa")?;
+    let path = dir.path().join("model.safetensors");
+    let whole = fs::read(&path)?;
+    fs::write(&path, [&whole[..30_000], &whole[29_000..]].concat())?;
+    let message = load_error(dir.path())?;
+    assert!(message.starts_with("`DIR/model.safetensors` is damaged: "), "{message}");
+
     let dir = copied("llama3-scaled-sharded")?;
     fs::remove_file(dir.path().join("model-00002-of-00003.safetensors"))?;
     assert_eq!(
