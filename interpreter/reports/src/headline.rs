@@ -38,9 +38,10 @@ pub fn network_note(forecast: &Forecast) -> Option<String> {
     ))
 }
 
-/// Lines on what a headline leaves out: the network, the host's part, the use of free memory, and how far the time can be trusted.
+/// Lines on what a headline leaves out: the GPUs' speeds, the network, the host's part, the use of free memory, and how far the time can be trusted.
 pub fn notes(forecast: &Forecast) -> Vec<String> {
-    let mut lines = Vec::from_iter(network_note(forecast));
+    let mut lines = Vec::from_iter(forecast.assumptions.iter().map(|assumptions| format!("assumes {assumptions}")));
+    lines.extend(network_note(forecast));
     if let Some(host) = forecast.host {
         let mut line = format!("host    loads {} in {}", bytes(host.load_bytes), duration(host.load_seconds));
         if host.save_bytes > 0 {

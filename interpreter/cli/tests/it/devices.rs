@@ -73,6 +73,13 @@ impl Machine {
 
     /// [`Machine::rlhf`] with any exit code.
     pub fn try_rlhf(&self, words: &str, variables: Variables) -> (i32, String) {
+        let ran = ran(self.command(words, variables).output().unwrap());
+        let output = format!("{} {}", ran.out, ran.err).replace('│', " ");
+        (ran.code, Vec::from_iter(output.split_whitespace()).join(" "))
+    }
+
+    /// The command `rlhf WORDS` on this machine.
+    pub fn command(&self, words: &str, variables: Variables) -> Command {
         let url = |index: &str| format!("file://{}", self.0.path(index).display());
         let mut command = self.0.command(&Vec::from_iter(words.split_whitespace()));
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("PIP_")) {
@@ -85,11 +92,9 @@ impl Machine {
             .env("PYTHONPATH", self.0.path("users"))
             .env("PIP_CONFIG_FILE", "/dev/null")
             .env("PIP_INDEX_URL", url("index/default"))
-            .env("RLHF_TORCH_INDEX", url("index/pytorch"));
-
-        let ran = ran(command.envs(variables.iter().copied()).output().unwrap());
-        let output = format!("{} {}", ran.out, ran.err).replace('│', " ");
-        (ran.code, Vec::from_iter(output.split_whitespace()).join(" "))
+            .env("RLHF_TORCH_INDEX", url("index/pytorch"))
+            .envs(variables.iter().copied());
+        command
     }
 
     /// Makes a new run, which must succeed on this device.

@@ -4,6 +4,7 @@ mod commands;
 mod devices;
 mod hub;
 mod launch;
+mod machines;
 mod mock_hub;
 mod params;
 mod placement;

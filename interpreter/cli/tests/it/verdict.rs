@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use crate::devices::{Machine, assert_contains, reports};
 
 const EIGHT_GPUS: (&str, &str) = ("RLHF_DRY_GPUS", "8");
-const SFT: &str = "sft demos=rows.jsonl base=./model form=plain";
+pub const SFT: &str = "sft demos=rows.jsonl base=./model form=plain";
 const READY: &str = r#"echo '{"event":"ready","iterations":3,"done":0}'"#;
 
 /// A machine with a Llama of 218M parameters per layer, and 64 short rows. A word is a token.
-fn machine(layers: usize) -> Machine {
+pub fn machine(layers: usize) -> Machine {
     let machine = Machine::new();
     let config = json!({
         "architectures": ["LlamaForCausalLM"], "hidden_size": 4096, "num_attention_heads": 32, "num_key_value_heads": 8,
@@ -27,7 +27,7 @@ fn machine(layers: usize) -> Machine {
     machine
 }
 
-fn write_rows(machine: &Machine, prompt_tokens: &[usize]) {
+pub fn write_rows(machine: &Machine, prompt_tokens: &[usize]) {
     let row = |tokens: &usize| format!("{}\n", json!({"prompt": "a ".repeat(*tokens), "completion": "a a a"}));
     machine.0.write("rows.jsonl", &String::from_iter(prompt_tokens.iter().map(row)));
 }

@@ -10,7 +10,7 @@ use rlhf_plan::job::DeviceType;
 use serde::Deserialize;
 
 use crate::hardware::gpus::{self, Gpu};
-use crate::hardware::{machine, profiles};
+use crate::hardware::{gpu_spec, machine, profiles};
 use crate::{Error, Result};
 
 /// Contents of a cluster file.
@@ -83,29 +83,34 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
 /// Describes this machine as a cluster of `ranks` devices. CPU ranks share its cores and memory; CUDA ranks have a GPU
 /// each. The speeds come from the machine's cached profile, and are estimated if there is none.
 pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
-    copies_of_local(1, ranks, device)
+    match device {
+        DeviceType::Cpu => of_cores(1, ranks),
+        DeviceType::Cuda => of_gpus(1, ranks, &gpus::by_preference()),
+    }
 }
 
-/// Describes `nodes` machines like this one, with `ranks` ranks each.
-pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result<Cluster> {
-    let single = match device {
-        DeviceType::Cpu => {
-            let memory = machine::all_memory().unwrap_or(ASSUMED_MEMORY);
-            match cached_profile(profiles::of_cores(), nodes)? {
-                Some(profile) => profile.cluster(ranks, memory),
-                None => estimate(ranks, machine::all_cores(), memory),
-            }
-        }
-        DeviceType::Cuda => {
-            let gpus = gpus::by_preference();
-            let cluster = gpus_alike(ranks, &gpus);
-            match cached_profile(gpus.first().and_then(profiles::of_gpus), nodes)? {
-                Some(profile) => profile.measured(cluster),
-                None => cluster,
-            }
-        }
+/// Describes `nodes` machines with this one's CPU, with `ranks` ranks each.
+pub fn of_cores(nodes: usize, ranks: usize) -> Result<Cluster> {
+    let memory = machine::all_memory().unwrap_or(ASSUMED_MEMORY);
+    let single = match cached_profile(profiles::of_cores(), nodes)? {
+        Some(profile) => profile.cluster(ranks, memory),
+        None => estimate(ranks, machine::all_cores(), memory),
     };
     Ok(Cluster { nodes, ..single })
+}
+
+/// Describes `nodes` machines whose ranks take the first `ranks` of `gpus`.
+pub fn of_gpus(nodes: usize, ranks: usize, gpus: &[Gpu]) -> Result<Cluster> {
+    let mut cluster = gpus_alike(ranks, gpus);
+    // A profile holds the timings of one product.
+    let first = gpus.first().filter(|first| gpus.iter().take(ranks).all(|gpu| gpu.name == first.name));
+    if let Some(profile) = cached_profile(first.and_then(profiles::of_gpus), nodes)? {
+        cluster = profile.measured(cluster);
+        if let Some(reported) = &mut cluster.device.reported {
+            reported.assumptions += "; the measurements of `rlhf profile` replace these where it has any";
+        }
+    }
+    Ok(Cluster { nodes, ..cluster })
 }
 
 /// Reads the cached profile, if there is one. `single` is the path of the profile that was measured on one machine. For
@@ -116,21 +121,15 @@ fn cached_profile(single: Option<PathBuf>, nodes: usize) -> Result<Option<Machin
     file.map(|path| profiles::read(&path)).transpose()
 }
 
-/// Returns the known device that is closest to the first GPU. For an unknown model that is an A100, or a T4 if it is older.
-pub fn closest_kind(gpus: &[Gpu]) -> DeviceSpec {
-    let kind = gpus.first().and_then(|gpu| DeviceSpec::like(&gpu.name));
-    let nearest = || if gpus::lack_bf16() { "t4" } else { "a100-80g" };
-    // Both are in the table of devices.
-    kind.unwrap_or_else(|| DeviceSpec::named(nearest()).expect("a kind"))
-}
-
-/// Describes `ranks` GPUs like the first of `gpus`, by their specification.
+/// Describes the first `ranks` of `gpus` by what their driver reports. Without an answer of the driver, they are A100s.
 pub fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
-    let mut device = closest_kind(gpus);
-    if let Some(gpu) = gpus.first() {
-        device.memory = gpu.memory;
-        device.host_memory = machine::all_memory().map_or(device.host_memory, |all| all / ranks as u64);
-    }
+    let device = match gpu_spec::describe(&gpus[..ranks.min(gpus.len())], ranks) {
+        Some(device) => {
+            let host_memory = machine::all_memory().map_or(device.host_memory, |all| all / ranks as u64);
+            DeviceSpec { host_memory, ..device }
+        }
+        None => DeviceSpec::named("a100-80g").expect("the table has this device"),
+    };
     Cluster { nodes: 1, devices: ranks, device }
 }
 

@@ -13,7 +13,7 @@ import json
 import os
 import signal
 import sys
-from ctypes import CDLL, byref, c_char_p, c_int, c_size_t, c_uint64, c_void_p, create_string_buffer
+from ctypes import CDLL, byref, c_char_p, c_int, c_size_t, c_uint, c_uint64, c_void_p, create_string_buffer
 from typing import NamedTuple
 
 TIMEOUT_SECONDS = 60
@@ -24,9 +24,19 @@ STUB_LIBRARY = 34
 NO_DEVICE = 100
 
 # Device attributes of cuda.h.
+CLOCK_RATE = 13
+MULTIPROCESSOR_COUNT = 16
 INTEGRATED = 18
+MEMORY_CLOCK_RATE = 36
+MEMORY_BUS_WIDTH = 37
 CAPABILITY_MAJOR = 75
 CAPABILITY_MINOR = 76
+
+# Constants of nvml.h.
+MAX_NVLINKS = 18
+FEATURE_ENABLED = 1
+P2P_INDEX_NVLINK = 2
+P2P_STATUS_OK = 0
 
 
 class Version(NamedTuple):
@@ -68,6 +78,25 @@ BUILDS = [
 ]
 
 
+class Chip(NamedTuple):
+    """The figures that a GPU's speed follows from. Each is 0 if the driver does not report it."""
+
+    multiprocessors: int
+    clock_khz: int
+    memory_clock_khz: int
+    bus_bits: int
+
+
+class Links(NamedTuple):
+    """A GPU's connections. Each number is 0 if NVML does not report it."""
+
+    nvlinks: int = 0
+    nvlink_peers: tuple[str, ...] = ()
+    """UUIDs of the visible GPUs that it reaches through NVLink."""
+    pcie_generation: int = 0
+    pcie_lanes: int = 0
+
+
 class Gpu(NamedTuple):
     """A visible GPU. Sizes are in bytes."""
 
@@ -79,6 +108,12 @@ class Gpu(NamedTuple):
     obstacles: dict[str, str]
     ordinal: int
     shares_host_memory: bool
+    uuid: str
+    chip: Chip
+    links: Links
+
+    def as_json(self) -> dict[str, object]:
+        return {**self._asdict(), "chip": self.chip._asdict(), "links": self.links._asdict()}
 
 
 def choose_builds(cuda: Version, capability: Version, machine: str) -> tuple[list[str], dict[str, str]]:
@@ -103,6 +138,7 @@ class Driver:
 
     def __init__(self) -> None:
         self.library = CDLL("libcuda.so.1")
+        self.nvml = Nvml()
 
     def call(self, function: str, *arguments: object) -> None:
         if not hasattr(self.library, function):
@@ -119,8 +155,17 @@ class Driver:
         self.call(function, byref(result), *arguments)
         return result.value
 
+    def gpus(self) -> list[Gpu]:
+        gpus = [self.gpu(ordinal) for ordinal in range(self.number("cuDeviceGetCount"))]
+        uuids = [gpu.uuid for gpu in gpus]
+        return [gpu._replace(links=self.nvml.links(gpu.uuid, uuids)) for gpu in gpus]
+
     def gpu(self, ordinal: int) -> Gpu:
+        """A GPU without its links."""
         device = self.number("cuDeviceGet", ordinal)
+        raw_uuid = create_string_buffer(16)
+        self.call("cuDeviceGetUuid_v2", raw_uuid, device)
+        uuid = raw_uuid.raw.hex()
         name = create_string_buffer(256)
         self.call("cuDeviceGetName", name, len(name), device)
 
@@ -130,16 +175,24 @@ class Driver:
         builds = choose_builds(cuda, capability, os.uname().machine)
         is_integrated = bool(self.attribute(device, INTEGRATED))
         product = name.value.decode(errors="replace")
-        return Gpu(product, capability, *self.memory(device), *builds, ordinal, is_integrated)
+        figures = (MULTIPROCESSOR_COUNT, CLOCK_RATE, MEMORY_CLOCK_RATE, MEMORY_BUS_WIDTH)
+        chip = Chip(*(self.optional_attribute(device, which) for which in figures))
+        return Gpu(
+            product, capability, *self.memory(device, uuid), *builds, ordinal, is_integrated, uuid, chip, Links()
+        )
 
     def attribute(self, device: int, which: int) -> int:
         return self.number("cuDeviceGetAttribute", which, device)
 
-    def memory(self, device: int) -> tuple[int, int]:
+    def optional_attribute(self, device: int, which: int) -> int:
+        try:
+            return max(0, self.attribute(device, which))
+        except DriverError:
+            return 0
+
+    def memory(self, device: int, uuid: str) -> tuple[int, int]:
         """Total and free bytes. NVML comes first: a context takes time, and memory that others would count as used."""
-        uuid = create_string_buffer(16)
-        self.call("cuDeviceGetUuid_v2", uuid, device)
-        if memory := memory_by_nvml(uuid.raw.hex()):
+        if memory := self.nvml.memory(uuid):
             return memory
 
         total = c_size_t()
@@ -162,20 +215,56 @@ class Driver:
         return total.value, free.value
 
 
-def memory_by_nvml(uuid: str) -> tuple[int, int] | None:
-    """Total and free bytes as `nvidia-smi` shows them; None for a MIG instance or a GB10."""
-    try:
-        nvml = CDLL("libnvidia-ml.so.1")
-    except OSError:
-        return None
+class Nvml:
+    """NVIDIA's management library. It may be missing, and it knows no MIG instance by the UUID that CUDA gives."""
 
-    name = "-".join(["GPU", uuid[:8], uuid[8:12], uuid[12:16], uuid[16:20], uuid[20:]])
-    handle = c_void_p()
-    if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetHandleByUUID(name.encode(), byref(handle)):
-        return None
+    def __init__(self) -> None:
+        self.library: CDLL | None
+        try:
+            self.library = CDLL("libnvidia-ml.so.1")
+        except OSError:
+            self.library = None
+        if not self.succeeds("nvmlInit_v2"):
+            self.library = None
 
-    memory = (c_uint64 * 3)()  # nvmlMemory_t: total, free, used
-    return None if nvml.nvmlDeviceGetMemoryInfo(handle, memory) else (memory[0], memory[1])
+    def succeeds(self, function: str, *arguments: object) -> bool:
+        return hasattr(self.library, function) and getattr(self.library, function)(*arguments) == 0
+
+    def number(self, function: str, *arguments: object) -> int | None:
+        result = c_uint()
+        return result.value if self.succeeds(function, *arguments, byref(result)) else None
+
+    def handle(self, uuid: str) -> c_void_p | None:
+        name = "-".join(["GPU", uuid[:8], uuid[8:12], uuid[12:16], uuid[16:20], uuid[20:]])
+        handle = c_void_p()
+        return handle if self.succeeds("nvmlDeviceGetHandleByUUID", name.encode(), byref(handle)) else None
+
+    def memory(self, uuid: str) -> tuple[int, int] | None:
+        """Total and free bytes as `nvidia-smi` shows them; None for a MIG instance or a GB10."""
+        handle = self.handle(uuid)
+        memory = (c_uint64 * 3)()  # nvmlMemory_t: total, free, used
+        if handle is None or not self.succeeds("nvmlDeviceGetMemoryInfo", handle, memory):
+            return None
+        return memory[0], memory[1]
+
+    def links(self, uuid: str, all_uuids: list[str]) -> Links:
+        handle = self.handle(uuid)
+        if handle is None:
+            return Links()
+
+        states = [self.number("nvmlDeviceGetNvLinkState", handle, link) for link in range(MAX_NVLINKS)]
+        nvlinks = states.count(FEATURE_ENABLED)
+        # A bridge connects only two cards. Active links count for all peers only if NVML says nothing about the pair.
+        peers = [peer for peer in all_uuids if nvlinks and peer != uuid and not self.lacks_nvlink(handle, peer)]
+        generation = self.number("nvmlDeviceGetMaxPcieLinkGeneration", handle)
+        lanes = self.number("nvmlDeviceGetMaxPcieLinkWidth", handle)
+        return Links(nvlinks, tuple(peers), generation or 0, lanes or 0)
+
+    def lacks_nvlink(self, handle: c_void_p, peer: str) -> bool:
+        other = self.handle(peer)
+        if other is None:
+            return True
+        return self.number("nvmlDeviceGetP2PStatus", handle, other, P2P_INDEX_NVLINK) not in (None, P2P_STATUS_OK)
 
 
 def available_host_memory() -> int:
@@ -194,7 +283,7 @@ def probe() -> tuple[list[Gpu], str | None]:
 
     try:
         driver.call("cuInit", 0)
-        return [driver.gpu(ordinal) for ordinal in range(driver.number("cuDeviceGetCount"))], None
+        return driver.gpus(), None
     except DriverError as error:
         return [], None if error.code in (STUB_LIBRARY, NO_DEVICE) else str(error)
 
@@ -202,10 +291,11 @@ def probe() -> tuple[list[Gpu], str | None]:
 def main(arguments: list[str]) -> None:
     if not arguments:
         gpus, failure = probe()
-        print(json.dumps({"gpus": [gpu._asdict() for gpu in gpus], "failure": failure}))
+        print(json.dumps({"gpus": [gpu.as_json() for gpu in gpus], "failure": failure}))
     elif arguments == ["--build"]:
         gpus, _ = probe()
-        print(gpus[0].builds[0] if gpus and gpus[0].builds else "small")
+        usable = [gpu for gpu in gpus if gpu.builds]
+        print(max(usable, key=lambda gpu: gpu.memory).builds[0] if usable else "small")
     else:
         cuda, capability = (Version(*map(int, word.split("."))) for word in arguments[1:])
         builds, obstacles = choose_builds(cuda, capability, os.uname().machine)

@@ -111,6 +111,12 @@ impl Libtorch {
         Libtorch::search(target, &mut vec![])
     }
 
+    /// The build of the libtorch that `LIBTORCH` names, such as `cu130`.
+    pub fn named_build() -> Option<String> {
+        let version = Libtorch::at(std::env::var_os("LIBTORCH").filter(|folder| !folder.is_empty())?.into()).version?;
+        version.split_once('+').map(|(_, build)| build.to_owned())
+    }
+
     /// Downloads a build into the cache, unless it is there, and tests it.
     pub fn download(build: &str) -> Result<Libtorch> {
         let output = script::run(INSTALL_SCRIPT, |command| command.arg(build).stderr(Stdio::inherit()));

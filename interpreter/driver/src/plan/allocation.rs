@@ -10,6 +10,7 @@ use rlhf_plan::placement::Placement;
 
 use crate::error::as_warning;
 use crate::hardware::cluster;
+use crate::hardware::gpus::{self, Gpu};
 use crate::launch::LauncherEnv;
 use crate::{Error, Result};
 
@@ -137,8 +138,14 @@ impl Allocation {
         let nodes = self.nodes_of(ranks);
         match &self.on {
             Some(on) => Ok(Cluster { nodes, devices: ranks / nodes, device: on.cluster.device.clone() }),
-            None => cluster::copies_of_local(nodes, ranks / nodes, self.device),
+            None if self.device == DeviceType::Cpu => cluster::of_cores(nodes, ranks / nodes),
+            None => cluster::of_gpus(nodes, ranks / nodes, &self.gpus()),
         }
+    }
+
+    /// This machine's GPUs in the order in which ranks take them. A launcher's processes cannot agree on any but the driver's.
+    pub fn gpus(&self) -> Vec<Gpu> {
+        if self.tasks > 1 { gpus::all() } else { gpus::by_preference() }
     }
 
     /// Refuses more ranks than the job has devices.

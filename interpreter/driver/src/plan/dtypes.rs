@@ -11,7 +11,7 @@ use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::job::{DeviceType, JOB, PLAN};
 
 use super::fingerprint;
-use crate::hardware::gpus;
+use crate::hardware::gpus::{self, Gpu};
 
 /// Prefix of the line in a plan file that records its dtype. Plans of format 1 have none, and are f32.
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
@@ -20,12 +20,18 @@ const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
 /// followed its GPUs' default, so the same plan runs in f32 on CPUs.
 const BF16_ON_CPUS: &str = "bf16, on CPUs too";
 
-/// Returns the default dtype on this machine's device. It is the same on all CPUs, since results depend on it.
+/// Returns the default dtype of a command that takes the CPU, or the driver's first GPU. It is the same on all CPUs, since
+/// results depend on it.
 pub fn on(device: DeviceType) -> Dtype {
     match device {
-        DeviceType::Cuda if !gpus::lack_bf16() => Dtype::Bf16,
-        _ => Dtype::F32,
+        DeviceType::Cpu => Dtype::F32,
+        DeviceType::Cuda => on_gpus(gpus::all().iter().take(1)),
     }
+}
+
+/// Returns the default dtype of a run on these GPUs.
+pub fn on_gpus<'g>(gpus: impl IntoIterator<Item = &'g Gpu>) -> Dtype {
+    if gpus.into_iter().all(Gpu::has_bf16) { Dtype::Bf16 } else { Dtype::F32 }
 }
 
 /// Returns the default dtype that a plan file imposes on every device. `None` leaves the choice to the device: there is

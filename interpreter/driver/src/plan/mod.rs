@@ -139,12 +139,12 @@ fn search_or_estimate(
     // The fingerprint must describe the program as written, so it is taken before the default dtype enters the graph.
     let fingerprint = fingerprint::line(&graph);
     let device_dtype = cluster.device.default_dtype();
-    let plan_dtype = || dtypes::of_plan(requested.plan.as_deref());
-    let dtype = options.dtype.or_else(plan_dtype).unwrap_or(device_dtype);
+    let given_dtype = options.dtype.or_else(|| dtypes::of_plan(requested.plan.as_deref()));
+    let dtype = given_dtype.unwrap_or(device_dtype);
     diagnostics.extend(options.dtype.and_then(|d| dtypes::check_effect(&graph, d)));
-    if dtype != device_dtype {
+    if dtype != device_dtype || (given_dtype.is_some() && devices.have_several_dtypes()) {
         dtypes::declare(&mut graph, dtype);
-        if options.dtype.is_none() {
+        if options.dtype.is_none() && dtype != device_dtype {
             let dtype = dtype.name();
             let device_dtype = device_dtype.name();
             observer.message(&format!(
@@ -161,6 +161,8 @@ fn search_or_estimate(
     let goal = Goal::Fastest { seed: options.seed };
     let planner =
         Planner { graph: &graph, shapes: &shapes, data: &data, program: Some(program), iterations: None, goal };
+    let devices = devices.clone().preferring_bf16(|newer| planner.can_fit(newer, &Constraint::Free(vec![])))?;
+    let cluster = devices.largest();
     diagnostics.extend(workload::check_context_length(&planner.calls(cluster)));
 
     let is_given = given.is_some();
@@ -173,7 +175,7 @@ fn search_or_estimate(
         planner.review(&devices, &Constraint::Fixed(placement))?
     } else {
         let own_plan = program_place.and_then(|place| Placement::of(&graph, &place).ok());
-        let label = &format!("looking for the fastest plan on {cluster}");
+        let label = &format!("looking for the fastest plan on {}", cluster.title());
         let _searching = observer.begin(Task::Wait { label });
         planner.review(&devices, &Constraint::Free(Vec::from_iter(own_plan)))?
     };
@@ -192,7 +194,9 @@ fn search_or_estimate(
     }));
 
     let counts = counts::of(&planner.calls(&cluster), &placement, &configs);
-    let text = plan_file_text(&forecast, &fingerprint, dtype, device_dtype);
+    // The search may have added GPUs that have another default.
+    let device_dtype = cluster.device.default_dtype();
+    let text = plan_file_text(&forecast, &fingerprint, given_dtype.unwrap_or(device_dtype), device_dtype);
     Ok(Plan {
         text,
         diagnostics: std::mem::take(diagnostics),
@@ -208,9 +212,12 @@ fn search_or_estimate(
 /// Formats a plan file: comments that say what it was made for, then the `place` item.
 fn plan_file_text(forecast: &Forecast, fingerprint: &str, dtype: Dtype, device_dtype: Dtype) -> String {
     format!(
-        "// Written by `rlhf plan` for {}: {}.\n{}// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
+        "// Written by `rlhf plan` for {}: {}.\n{}{}// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
         forecast.cluster,
         headline(forecast),
+        forecast.assumptions.as_ref().map_or(String::new(), |assumptions| format!(
+            "// It assumes {assumptions}.\n// Estimate changes for the same GPUs with `--on gpus`.\n"
+        )),
         forecast.network_gbps.map_or(String::new(), |gbps| format!(
             "// Network: {gbps:.0} Gb/s per machine; estimate changes with the same `--on`.\n"
         )),

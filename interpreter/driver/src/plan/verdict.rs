@@ -273,6 +273,12 @@ impl<'a> Planner<'a> {
             }
         }
 
+        // Mixed or busy GPUs are slower, but far faster than the CPU.
+        if !best.fits() {
+            let mut fitting = devices.last_resorts().map(|cluster| self.search(cluster, starts)).filter(Verdict::fits);
+            best = fitting.next().unwrap_or(best);
+        }
+
         // A device without a call gets no rank.
         let fewer = devices.of_size(best.used_devices()).filter(|fewer| best.fits() && **fewer != best.cluster);
         fewer.map(|cluster| self.search(cluster, starts)).filter(|fewer| fewer.fit() <= best.fit()).unwrap_or(best)

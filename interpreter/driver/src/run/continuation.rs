@@ -14,6 +14,7 @@ use rlhf_plan::job::{DeviceType, JOB, MANIFEST, PROGRAM};
 
 use super::upgrade::BeforeUpgrade;
 use super::{RunOptions, validate};
+use crate::hardware::gpus;
 use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::manifest::{self, Manifest};
@@ -129,7 +130,11 @@ pub fn all_changes(program: &Program, options: &RunOptions, run: &RunDir) -> Vec
         return vec![];
     };
     let device = options.device.unwrap_or(manifest.device);
-    let options = RunOptions { dtype: Some(validate::new_dtype(options, device)), ..options.clone() };
+    // Among GPUs of several kinds, the default dtype follows from the plan, which is not searched here.
+    let follows_plan =
+        device == DeviceType::Cuda && validate::given_dtype(options).is_none() && gpus::differ_in_dtype();
+    let dtype = if follows_plan { manifest.dtype } else { validate::new_dtype(options, device) };
+    let options = RunOptions { dtype: Some(dtype), ..options.clone() };
     let mut changes = differences(program, &options, run, &manifest);
 
     let iterations = |n: Option<usize>| n.map_or("absent".into(), |n| n.to_string());

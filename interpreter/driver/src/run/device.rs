@@ -130,8 +130,13 @@ pub(super) fn gpu_line(choice: &DeviceChoice, placed: &Placed) -> Option<String>
         return None;
     }
 
-    let of_all = if taken < all.len() { format!(" of {}", all.len()) } else { String::new() };
-    let mut line = format!("gpu   {taken}{of_all} × {name}");
+    let mut line = if taken == all.len() {
+        format!("gpu   {}", gpus::products(&placed.gpus))
+    } else if all.iter().all(|gpu| gpu.name == *name) {
+        format!("gpu   {taken} of {} × {name}", all.len())
+    } else {
+        format!("gpu   {}, of {} GPUs", gpus::products(&placed.gpus), all.len())
+    };
     if skips_gpus {
         line += &format!(" (GPU {})", Vec::from_iter(placed.gpus.iter().map(|gpu| gpus::id(gpu.ordinal))).join(", "));
     }
@@ -139,7 +144,8 @@ pub(super) fn gpu_line(choice: &DeviceChoice, placed: &Placed) -> Option<String>
     let busy = all.iter().filter(|gpu| !gpu.is_idle()).count();
     let remarks = [
         (busy > 0).then(|| format!("other processes use {}", number::count(busy, "GPU"))),
-        (has_chosen_count && placed.placement.ranks < all.len()).then(|| format!("`--ranks {}` uses all", all.len())),
+        (has_chosen_count && placed.placement.ranks < all.len() && gpus::have_common_build(&all))
+            .then(|| format!("`--ranks {}` uses all", all.len())),
         has_chosen_device.then(|| "`--device cpu` uses the CPU".into()),
     ];
     let remarks = Vec::from_iter(remarks.into_iter().flatten()).join(", ");

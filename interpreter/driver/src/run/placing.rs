@@ -7,6 +7,7 @@ use rlhf_hub::progress::{Observer, Task};
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::forecast::PeakMemory;
 use rlhf_plan::job::{DeviceType, Job, PlanOrigin};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -14,6 +15,7 @@ use rlhf_plan::shape::ModelShape;
 use super::Request;
 use super::validate::Validated;
 use crate::error::as_warning;
+use crate::hardware::claims::{Claims, Turn};
 use crate::hardware::cluster::gpus_alike;
 use crate::hardware::gpus::{self, Gpu};
 use crate::hardware::machine;
@@ -42,6 +44,8 @@ pub(super) struct Placed {
     pub origin: Option<PlanOrigin>,
     /// The GPUs of this machine's ranks.
     pub gpus: Vec<Gpu>,
+    /// The run's claims on those GPUs.
+    pub claims: Claims,
     /// Bytes that a rank may take of its GPU, if known.
     pub gpu_memory: Option<u64>,
     /// Whether the planner has chosen several GPUs, though one has enough memory.
@@ -71,6 +75,7 @@ impl Placing<'_> {
             data: self.measure_data(scripts)?,
             origin: (allocation.device == DeviceType::Cuda).then(|| self.origin()),
             gpus: vec![],
+            claims: Claims::default(),
             gpu_memory: None,
             one_gpu_suffices: false,
             warnings: vec![],
@@ -83,8 +88,10 @@ impl Placing<'_> {
         let _searching = self.observer.begin(Task::Wait { label: "placing the calls" });
         let data = placed.data.for_tasks(graph, allocation.tasks);
         let planner = self.planner(&data, Goal::Fastest { seed: 0 });
-        let devices = self.devices()?;
+        // A scheduler has reserved the GPUs of a launcher's processes, which would take each other's claims for another run's.
+        let turn = (self.has_gpus() && allocation.tasks == 1).then(Turn::take);
         let mut constraint = self.constraint();
+        let devices = self.devices()?.preferring_bf16(|newer| planner.can_fit(newer, &constraint))?;
         let mut replanned = None;
         if let (Some(earlier), true) = (earlier, is_auto) {
             let (chosen, reason) =
@@ -94,7 +101,8 @@ impl Placing<'_> {
         }
 
         if self.has_gpus() {
-            self.place_on_gpus(&planner, &devices, &constraint, &mut placed)?;
+            let planned_bytes = self.place_on_gpus(&planner, &devices, &constraint, &mut placed)?;
+            placed.claims = turn.map(|turn| turn.claim(&placed.gpus, planned_bytes)).unwrap_or_default();
         } else {
             placed.placement = planner.best(&devices, &constraint).placement;
         }
@@ -113,13 +121,14 @@ impl Placing<'_> {
         Ok(rlhf_check::silence(verdict.warnings, &self.run.sources))
     }
 
+    /// Fills in `placed`, and returns the bytes that the plan needs on its fullest GPU.
     fn place_on_gpus(
         &self,
         planner: &Planner,
         devices: &Devices,
         constraint: &Constraint,
         placed: &mut Placed,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let narrowed = self.avoid_failed_plan(planner, devices, constraint, placed)?;
         let limit = narrowed.as_ref().map(|verdict| verdict.cluster.device.memory);
         let mut verdict = narrowed.map_or_else(|| self.decide(planner, devices, constraint), Ok)?;
@@ -144,7 +153,7 @@ impl Placing<'_> {
         placed.gpu_memory = placed.gpus.iter().map(|gpu| gpu.free).chain(limit).min();
         placed.warnings.extend(rlhf_check::silence(verdict.warnings, &self.run.sources));
         placed.placement = verdict.placement;
-        Ok(())
+        Ok(verdict.forecast.peak().map_or(0, PeakMemory::total))
     }
 
     fn decide(&self, planner: &Planner, devices: &Devices, constraint: &Constraint) -> Result<Verdict> {
@@ -167,7 +176,7 @@ impl Placing<'_> {
         constraint: &Constraint,
         placed: &mut Placed,
     ) -> Result<Option<Verdict>> {
-        let device_memory = cluster(self.request, self.run)?.device.memory;
+        let device_memory = |ranks| Some(self.run.allocation.cluster(ranks).ok()?.device.memory);
         let read =
             |dir: &Path| Some((dir.join(failed_plan::FILE), FailedPlan::read(dir, planner.graph, device_memory)?));
         let Some((file, failed)) = self.earlier_directory().and_then(read) else {
@@ -333,9 +342,9 @@ impl Placing<'_> {
         self.run.allocation.on.as_ref().is_some_and(|on| on.is_file() || self.request.options.only_rank.is_some())
     }
 
-    /// The GPUs of this machine in a run of so many ranks. A launcher's processes cannot agree on any but the first.
+    /// The GPUs of this machine in a run of so many ranks.
     fn gpus(&self, ranks: usize) -> Vec<Gpu> {
-        let mut gpus = if self.run.allocation.tasks > 1 { gpus::all() } else { gpus::by_preference() };
+        let mut gpus = self.run.allocation.gpus();
         gpus.truncate(self.request.ranks_on_node(ranks));
         gpus
     }

@@ -72,6 +72,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     models::datasets(&mut local_graph, &validated.program.folder, reporter)?;
     let (placed, checkpoints) = place(request, &validated, reporter)?;
     validated.placement.clone_from(&placed.placement);
+    validated.follow_gpus(&placed.gpus, &mut local_graph);
     let Validated { program, graph, placement, earlier, .. } = &validated;
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     reporter.summary.ranks = placement.ranks;
@@ -127,7 +128,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         inputs = LaunchInputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
         reporter.notices(second_stage::notice(&validated, &job, &inputs.current));
         job.keep.restarts_best = inputs.restarts_best;
-        write_plan(options, &job, &shapes).map_err(|e| unwritable(&out, &e))?;
+        write_plan(options, &job, &shapes, &placed).map_err(|e| unwritable(&out, &e))?;
         write_json(&out, FORECAST, &forecast)?;
         forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;
         write_first_row(&out, &validated)?;
@@ -142,6 +143,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     reporter.note(plan_line::plan(&job, &placed, &shapes, &forecast, local.here()));
     if job.device == DeviceType::Cuda {
         reporter.note(plan_line::time(&placed, &forecast));
+        forecast.assumptions.iter().for_each(|assumptions| reporter.note(format!("      assuming {assumptions}")));
     }
     announce(options, reporter, &job, stored, &forecast, &local);
 
@@ -156,7 +158,9 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         reporter.gpu_attempt.get_or_insert_default().one_gpu_suffices = true;
     }
     let memory_record = placed.origin.and_then(|_| FailedPlan::new(graph, placement, &forecast));
-    Ok(Launch { launcher, local, job, job_path: out.join(job_file), manifest, inputs, lock, publisher, memory_record })
+    let job_path = out.join(job_file);
+    let claims = placed.claims;
+    Ok(Launch { launcher, local, job, job_path, manifest, inputs, lock, claims, publisher, memory_record })
 }
 
 /// Places the calls. A new run needs only its models' configurations for that, so a refusal precedes the download of weights.
@@ -390,7 +394,7 @@ fn is_planners_choice(options: &RunOptions, origin: Option<PlanOrigin>) -> bool 
 }
 
 /// Writes the plan as a file that `--plan` accepts, if it is notable or replaces that of an earlier launch.
-fn write_plan(options: &RunOptions, job: &Job, shapes: &[ModelShape]) -> std::io::Result<()> {
+fn write_plan(options: &RunOptions, job: &Job, shapes: &[ModelShape], placed: &Placed) -> std::io::Result<()> {
     let path = Path::new(&job.out).join(PLAN);
     if !has_notable_plan(job) && !path.exists() {
         return Ok(());
@@ -401,7 +405,8 @@ fn write_plan(options: &RunOptions, job: &Job, shapes: &[ModelShape]) -> std::io
     } else {
         job.placement.source(&job.graph)
     };
-    disk::put(&path, (place + &dtypes::plan_line(job.dtype, dtypes::on(job.device))).as_bytes())
+    let default = if job.device == DeviceType::Cuda { dtypes::on_gpus(&placed.gpus) } else { dtypes::on(job.device) };
+    disk::put(&path, (place + &dtypes::plan_line(job.dtype, default)).as_bytes())
 }
 
 /// Whether the plan is worth printing and saving: it has several ranks, or settings for its one GPU.

@@ -19,6 +19,7 @@ use super::reporter::Reporter;
 use super::shown_warnings::ShownWarnings;
 use super::trackers::Trackers;
 use crate::Result;
+use crate::hardware::claims::Claims;
 use crate::launch::{Blame, Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
 use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
@@ -40,6 +41,8 @@ pub struct Launch {
     pub inputs: LaunchInputs,
     /// Lock on the run directory, held until the launch is over.
     pub lock: Option<DirectoryLock>,
+    /// The claims on the GPUs, held until the ranks have exited.
+    pub claims: Claims,
     pub publisher: Option<Publisher>,
     /// The record that a launch on GPUs leaves if it runs out of memory.
     pub memory_record: Option<FailedPlan>,
@@ -83,6 +86,7 @@ impl Launch {
         let mut trackers = None;
         let heartbeat = Heartbeat::new(Duration::from_secs_f64(job.patience), policy.heartbeat_timeout);
         let killed = self.relay(&mut ranks, heartbeat, &mut trackers, reporter, inbox);
+        self.claims = Claims::default();
         let job = &self.job;
         let local = &self.local;
         let out = Path::new(&job.out);

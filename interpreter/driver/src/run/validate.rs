@@ -20,6 +20,7 @@ use super::placing::Placing;
 use super::upgrade::{BeforeUpgrade, prompt_notices, unscored_notices};
 use super::{Origin, Request, RunOptions, keep, models, submission};
 use crate::error::{as_warning, has_errors};
+use crate::hardware::gpus::{self, Gpu};
 use crate::plan::allocation::{Allocation, NamedCluster};
 use crate::plan::{dtypes, placement, workload};
 use crate::program::Overrides;
@@ -43,6 +44,8 @@ pub struct Validated {
     pub preview: Preview,
     pub choice: DeviceChoice,
     pub dtype: Dtype,
+    /// Whether the dtype is provisional, until [`Validated::follow_gpus`] knows the GPUs that the run takes.
+    dtype_follows_gpus: bool,
     /// The run that it resumes.
     pub earlier: Option<StoredRun>,
     /// Present if `earlier` is the parent of a branch that begins with this launch.
@@ -52,6 +55,17 @@ pub struct Validated {
 }
 
 impl Validated {
+    /// Settles the default dtype by the GPUs that the run takes. `local_graph` is a copy of its graph.
+    pub(super) fn follow_gpus(&mut self, gpus: &[Gpu], local_graph: &mut Graph) {
+        if self.dtype_follows_gpus {
+            self.dtype = dtypes::on_gpus(gpus);
+            if self.dtype != dtypes::planned_on(DeviceType::Cuda) {
+                dtypes::declare(&mut self.graph, self.dtype);
+                dtypes::declare(local_graph, self.dtype);
+            }
+        }
+    }
+
     /// The run in whose directory this launch continues.
     pub fn resumed(&self) -> Option<&StoredRun> {
         self.earlier.as_ref().filter(|_| self.branch.is_none())
@@ -240,8 +254,15 @@ pub fn preflight(
 
 /// Chooses the dtype of a new run's models that declare none.
 pub fn new_dtype(options: &RunOptions, device: DeviceType) -> Dtype {
-    let written = || dtypes::of_plan(options.placement.plan.as_deref());
-    options.dtype.or_else(written).unwrap_or_else(|| dtypes::on(device))
+    given_dtype(options).unwrap_or_else(|| match device {
+        DeviceType::Cpu => dtypes::on(device),
+        DeviceType::Cuda => dtypes::on_gpus(gpus::by_preference().iter().take(options.placement.ranks.unwrap_or(1))),
+    })
+}
+
+/// The dtype that the command or its plan file asks for.
+pub(super) fn given_dtype(options: &RunOptions) -> Option<Dtype> {
+    options.dtype.or_else(|| dtypes::of_plan(options.placement.plan.as_deref()))
 }
 
 /// Chooses the dtype of models that declare none. A resumed run keeps its own.
@@ -306,6 +327,8 @@ fn check(
     }
 
     let dtype = dtype(options, device, earlier.as_ref())?;
+    let takes_local_gpus = device == DeviceType::Cuda && allocation.on.is_none() && request.submitted.is_none();
+    let dtype_follows_gpus = takes_local_gpus && earlier.is_none() && given_dtype(options).is_none();
 
     let compiled = program.compile();
     let is_new = earlier.is_none() || matches!(request.origin, Origin::Branch(_));
@@ -365,8 +388,9 @@ fn check(
         };
 
         // A plan's fingerprint excludes the dtype, so it is declared only now, and only if it differs from a default: the
-        // planner's or this machine's.
-        if dtype != dtypes::planned_on(device) || dtype != dtypes::on(device) {
+        // planner's or that of any of this machine's GPUs.
+        let has_older_gpus = device == DeviceType::Cuda && dtypes::on_gpus(&gpus::all()) != dtype;
+        if !dtype_follows_gpus && (dtype != dtypes::planned_on(device) || has_older_gpus) {
             dtypes::declare(graph, dtype);
         }
 
@@ -421,6 +445,7 @@ fn check(
         allocation,
         choice,
         dtype,
+        dtype_follows_gpus,
         earlier,
         branch: None,
         lock: None,

@@ -38,17 +38,20 @@ impl FailedPlan {
         let peak = forecast.peak()?;
         Some(FailedPlan {
             placement: placement.clone(),
-            program: fingerprint::line(graph),
+            program: program_line(graph),
             device_memory: forecast.device_memory,
             peak: peak.total(),
             overhead: peak.overhead,
         })
     }
 
-    /// Reads the record of a run, unless the program's sizes or the GPUs have changed since.
-    pub fn read(dir: &Path, graph: &Graph, device_memory: u64) -> Option<FailedPlan> {
+    /// Reads the record of a run, unless the program's sizes or the GPUs have changed since. `device_memory` gives the bytes
+    /// of the smallest GPU that so many ranks would take now.
+    pub fn read(dir: &Path, graph: &Graph, device_memory: impl Fn(usize) -> Option<u64>) -> Option<FailedPlan> {
         let failed: FailedPlan = RunDir::new(dir).json(FILE).ok()?;
-        (failed.program == fingerprint::line(graph) && failed.device_memory == device_memory).then_some(failed)
+        let ranks = failed.placement.ranks;
+        let has_same_gpus = ranks > 0 && device_memory(ranks) == Some(failed.device_memory);
+        (failed.program == program_line(graph) && has_same_gpus).then_some(failed)
     }
 
     pub fn write(&self, dir: &Path) -> io::Result<()> {
@@ -65,4 +68,11 @@ impl FailedPlan {
 /// The time at which a run's record was written, which tells a new failure from a known one.
 pub fn stamp(dir: &Path) -> Option<SystemTime> {
     std::fs::metadata(dir.join(FILE)).and_then(|file| file.modified()).ok()
+}
+
+/// The fingerprint of a program without its dtypes, since a run declares those only after it has chosen its GPUs.
+fn program_line(graph: &Graph) -> String {
+    let mut graph = graph.clone();
+    graph.models.iter_mut().for_each(|model| model.dtype = None);
+    fingerprint::line(&graph)
 }

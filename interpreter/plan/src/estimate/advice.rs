@@ -69,7 +69,7 @@ pub fn too_small(calls: &Calls, closest: &Forecast) -> Diagnostic {
     let message = format!(
         "`{}` does not fit on {}: the smallest plan needs {} on a device with {}",
         graph.name,
-        closest.cluster,
+        calls.costs.cluster.title(),
         number::bytes(usage.total()),
         number::bytes(closest.device_memory)
     );

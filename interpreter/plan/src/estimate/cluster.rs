@@ -62,6 +62,29 @@ pub struct DeviceSpec {
     /// Measurements on such a device, which take precedence over the specification.
     #[serde(default)]
     pub profile: Option<Profile>,
+    /// Present if this describes GPUs that a driver has reported. `name` is then only the closest known device.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reported: Option<ReportedGpus>,
+}
+
+/// The origin of the figures in a [`DeviceSpec`] of real GPUs.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ReportedGpus {
+    /// The products with their numbers, if they are not all the known device: `2 × NVIDIA GeForce RTX 3090`.
+    pub products: Option<String>,
+    /// The speeds and the link that a forecast assumes, each with its source.
+    pub assumptions: String,
+    /// Whether the peak is that of every card, and no guess.
+    pub is_peak_known: bool,
+}
+
+/// The peak FLOP/s of a device's dense matmuls.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PeakFlops {
+    /// In bf16.
+    pub bf16: f64,
+    /// In f32, without tensor cores.
+    pub f32: f64,
 }
 
 fn half() -> f64 {
@@ -89,30 +112,31 @@ const MIB: f64 = (1 << 20) as f64;
 const GIGABIT: f64 = GB / 8.0;
 
 /// Known devices: bytes of memory, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, the bandwidths of NVLink (one direction, as
-/// all-reduces reach it), of the network and of the host link in GB/s, host memory per device in GB, and the efficiency of matmuls.
+/// all-reduces reach it), of the network and of the host link in GB/s, host memory per device in GB, the efficiency of matmuls,
+/// and the number of multiprocessors.
 ///
 /// Memory is the total that `nvidia-smi` reports; the "GB" of a product's name are nearer to GiB, less what ECC takes.
 /// Peaks are the vendor's for dense matmuls; the network is one 200 Gb/s (Ampere) or 400 Gb/s adapter per device. The first six
 /// have PCIe in place of NVLink; their links, hosts and efficiency are assumptions, since no published step has calibrated them.
 #[rustfmt::skip]
-const KINDS: [(&str, [f64; 9]); 16] = [
-    ("t4", [15360.0 * MIB, 8.1, 8.1, 320.0, 6.0, 3.125, 10.0, 16.0, AMPERE]),
-    ("l4", [23034.0 * MIB, 121.0, 30.3, 300.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
-    ("a10", [23028.0 * MIB, 125.0, 31.2, 600.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
-    ("l40s", [46068.0 * MIB, 362.0, 91.6, 864.0, 12.0, 3.125, 20.0, 96.0, AMPERE]),
-    ("rtx4090", [24564.0 * MIB, 165.2, 82.6, 1008.0, 12.0, 3.125, 20.0, 48.0, AMPERE]),
-    ("rtx5090", [32607.0 * MIB, 209.5, 104.8, 1792.0, 24.0, 3.125, 45.0, 64.0, AMPERE]),
-    ("a100-40g", [40960.0 * MIB, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
-    ("a100-80g", [81920.0 * MIB, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
-    ("a800", [81920.0 * MIB, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, AMPERE]),
-    ("h20", [97871.0 * MIB, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, H20]),
-    ("h100-80g", [81559.0 * MIB, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
-    ("h800", [81559.0 * MIB, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, HOPPER]),
-    ("h200", [143771.0 * MIB, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
-    ("b200", [183359.0 * MIB, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, BLACKWELL]),
-    ("gb200", [189471.0 * MIB, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, BLACKWELL]),
+const KINDS: [(&str, [f64; 10]); 16] = [
+    ("t4", [15360.0 * MIB, 8.1, 8.1, 320.0, 6.0, 3.125, 10.0, 16.0, AMPERE, 40.0]),
+    ("l4", [23034.0 * MIB, 121.0, 30.3, 300.0, 12.0, 3.125, 20.0, 48.0, AMPERE, 58.0]),
+    ("a10", [23028.0 * MIB, 125.0, 31.2, 600.0, 12.0, 3.125, 20.0, 48.0, AMPERE, 72.0]),
+    ("l40s", [46068.0 * MIB, 362.0, 91.6, 864.0, 12.0, 3.125, 20.0, 96.0, AMPERE, 142.0]),
+    ("rtx4090", [24564.0 * MIB, 165.2, 82.6, 1008.0, 12.0, 3.125, 20.0, 48.0, AMPERE, 128.0]),
+    ("rtx5090", [32607.0 * MIB, 209.5, 104.8, 1792.0, 24.0, 3.125, 45.0, 64.0, AMPERE, 170.0]),
+    ("a100-40g", [40960.0 * MIB, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, AMPERE, 108.0]),
+    ("a100-80g", [81920.0 * MIB, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, AMPERE, 108.0]),
+    ("a800", [81920.0 * MIB, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, AMPERE, 108.0]),
+    ("h20", [97871.0 * MIB, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, H20, 78.0]),
+    ("h100-80g", [81559.0 * MIB, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, HOPPER, 132.0]),
+    ("h800", [81559.0 * MIB, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, HOPPER, 132.0]),
+    ("h200", [143771.0 * MIB, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, HOPPER, 132.0]),
+    ("b200", [183359.0 * MIB, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, BLACKWELL, 148.0]),
+    ("gb200", [189471.0 * MIB, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, BLACKWELL, 148.0]),
     // A core with AVX-512: bf16 through AMX or vector instructions, and a share of the memory.
-    ("cpu", [8.0 * GB, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.55]),
+    ("cpu", [8.0 * GB, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.55, 0.0]),
 ];
 
 // The constants of GPUs, calibrated on the published steps that `bench/yardstick` lists as its calibration set. Those are
@@ -138,7 +162,7 @@ const LAUNCH: f64 = 15e-6;
 impl DeviceSpec {
     /// Looks up a known device by name.
     pub fn named(name: &str) -> Option<DeviceSpec> {
-        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host, host_memory, efficiency]) =
+        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host, host_memory, efficiency, _]) =
             KINDS.into_iter().find(|(known, _)| *known == name)?;
         let link = |bandwidth: f64, latency: f64| Link { bandwidth: bandwidth * GB, latency };
 
@@ -162,6 +186,7 @@ impl DeviceSpec {
             // The CUDA context and library workspaces.
             process: 700 << 20,
             profile: None,
+            reported: None,
         };
         if !gpu.is_host() {
             return Some(gpu);
@@ -179,15 +204,24 @@ impl DeviceSpec {
         })
     }
 
-    /// Looks up a known device by its product name, such as `NVIDIA H100 80GB HBM3`.
-    pub fn like(product: &str) -> Option<DeviceSpec> {
+    /// Looks up the known device that a GPU is, given its product name, such as `NVIDIA H100 80GB HBM3`, its bytes of memory,
+    /// and its multiprocessors if those are known. A smaller variant, such as a laptop's GPU or a MIG instance, is none.
+    pub fn like(product: &str, memory: u64, multiprocessors: Option<u32>) -> Option<DeviceSpec> {
         let product = product.to_lowercase();
         let has_word = |word: &str| product.split([' ', '-']).any(|part| part == word);
-        let (name, _) = KINDS.iter().rev().find(|(name, _)| {
+        let candidates = KINDS.iter().filter(|(name, [.., known_multiprocessors])| {
             let model = name.split('-').next().unwrap_or(name);
-            *name != DeviceSpec::HOST && has_word(model.trim_start_matches("rtx"))
-        })?;
+            let is_whole = multiprocessors.is_none_or(|count| f64::from(count) >= *known_multiprocessors);
+            *name != DeviceSpec::HOST && has_word(model.trim_start_matches("rtx")) && is_whole
+        });
+        let (name, _) = candidates.min_by_key(|(_, [known_memory, ..])| memory.abs_diff(*known_memory as u64))?;
         DeviceSpec::named(name)
+    }
+
+    /// The peak of a GPU, unless it is only assumed.
+    pub fn peak_flops(&self) -> Option<PeakFlops> {
+        let is_known = !self.is_host() && self.reported.as_ref().is_none_or(|reported| reported.is_peak_known);
+        is_known.then_some(PeakFlops { bf16: self.flops, f32: self.flops * self.f32_share })
     }
 
     /// The kind whose devices are a machine's own cores.
@@ -266,6 +300,15 @@ impl Cluster {
         Ok(Cluster { nodes, devices, device })
     }
 
+    /// The cluster's name in messages. GPUs that are no known device go by their product names.
+    pub fn title(&self) -> String {
+        match self.device.reported.as_ref().and_then(|reported| reported.products.as_ref()) {
+            Some(products) if self.nodes == 1 => products.clone(),
+            Some(products) => format!("{} machines with {products}", self.nodes),
+            None => self.to_string(),
+        }
+    }
+
     /// Total number of devices.
     pub fn ranks(&self) -> usize {
         self.nodes * self.devices
@@ -329,7 +372,16 @@ mod tests {
             ("NVIDIA GeForce RTX 4090", Some("rtx4090")),
             ("NVIDIA GeForce RTX 3090", None),
         ] {
-            assert_eq!(DeviceSpec::like(product).map(|device| device.name).as_deref(), kind);
+            assert_eq!(DeviceSpec::like(product, 80 << 30, None).map(|device| device.name).as_deref(), kind);
         }
+    }
+
+    #[test]
+    fn device_spec_tells_the_variants_of_a_product_apart() {
+        let kind = |product, gib: u64, count| DeviceSpec::like(product, gib << 30, Some(count)).map(|kind| kind.name);
+        assert_eq!(kind("NVIDIA A100-PCIE-40GB", 40, 108).as_deref(), Some("a100-40g"));
+        assert_eq!(kind("NVIDIA H100 PCIe", 80, 114), None);
+        assert_eq!(kind("NVIDIA GeForce RTX 4090 Laptop GPU", 16, 76), None);
+        assert_eq!(kind("NVIDIA A100-SXM4-80GB MIG 2g.20gb", 20, 28), None);
     }
 }

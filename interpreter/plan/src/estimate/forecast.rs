@@ -36,6 +36,9 @@ pub struct Forecast {
     /// The assumed Gb/s from one machine to the others; none for a single machine, and in older files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_gbps: Option<f64>,
+    /// The assumed speeds and link of this machine's GPUs, with their sources; none for devices that the user describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assumptions: Option<String>,
     /// Seconds that an iteration takes.
     pub seconds: f64,
     /// The uncertainty of `seconds` on GPUs.
@@ -237,6 +240,7 @@ impl Forecast {
             devices: cluster.devices,
             device_memory: cluster.device.memory,
             network_gbps: (cluster.nodes > 1).then(|| cluster.network_gbps()),
+            assumptions: cluster.device.reported.as_ref().map(|reported| reported.assumptions.clone()),
             seconds,
             range: (!cluster.device.is_host()).then_some(TimeRange {
                 low: RANGE[0] * seconds,

@@ -29,7 +29,8 @@ pub fn profile(args: &Profile) -> Result<u8> {
     let device = super::device_or_cpu(args.device)?;
     let gpus = match device {
         DeviceType::Cpu => vec![],
-        DeviceType::Cuda => gpus::all(),
+        // A profile is stored under the name of one product.
+        DeviceType::Cuda => gpus::all().chunk_by(|a, b| a.name == b.name).next().unwrap_or_default().to_vec(),
     };
 
     let cache_file = || match device {
@@ -62,7 +63,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
         DeviceType::Cpu => (machine::cpu_name(), DeviceSpec::HOST.into(), cores),
         DeviceType::Cuda => {
             let name = gpus.first().map(|gpu| gpu.name.clone());
-            (name.unwrap_or_else(|| "GPU".into()), cluster::closest_kind(&gpus).name, gpus.len().max(1))
+            (name.unwrap_or_else(|| "GPU".into()), cluster::gpus_alike(1, &gpus).device.name, gpus.len().max(1))
         }
     };
     let world_sizes = match (args.ranks, &launched) {

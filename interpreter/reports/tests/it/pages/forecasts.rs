@@ -134,6 +134,7 @@ fn forecast(cluster: &str, (nodes, devices): (usize, usize), seconds: f64, spans
         devices,
         device_memory: 80_000_000_000,
         network_gbps: None,
+        assumptions: None,
         seconds,
         range: None,
         micro_batch_tokens: 0,
