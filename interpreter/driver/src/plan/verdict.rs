@@ -70,6 +70,8 @@ pub struct Verdict {
     pub warnings: Vec<Diagnostic>,
     /// Tokens of the longest prompt that the plan holds, if the data has longer ones.
     pub prompt_limit: Option<usize>,
+    /// Whether a slower plan on the same devices would keep the margin of memory that this one takes.
+    spends_margin: bool,
 }
 
 /// The memory of a plan against that of its devices, from best to worst.
@@ -107,6 +109,7 @@ impl Verdict {
             optimality_gap: None,
             warnings: vec![],
             prompt_limit: None,
+            spends_margin: false,
         }
     }
 
@@ -116,7 +119,10 @@ impl Verdict {
     }
 
     fn fit(&self) -> Fit {
-        Fit::of(&self.forecast)
+        match Fit::of(&self.forecast) {
+            Fit::Barely if self.spends_margin => Fit::WithMargin,
+            fit => fit,
+        }
     }
 
     /// Counts the devices on which a model computes.
@@ -298,8 +304,9 @@ impl<'a> Planner<'a> {
 
         let data_parallel = Placement { machine: cluster.devices, ..Placement::widest(self.graph, cluster.ranks()) };
         let found = match result {
-            Ok(SearchResult { placement, best, runners_up, left }) => Verdict {
+            Ok(SearchResult { placement, best, runners_up, left, spends_margin }) => Verdict {
                 runners_up,
+                spends_margin,
                 optimality_gap: Some(left).filter(|gap| gap.is_finite()),
                 ..Verdict::new(placement, cluster, best)
             },

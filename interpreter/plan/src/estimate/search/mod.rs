@@ -15,11 +15,12 @@ mod space;
 mod starts;
 mod warnings;
 
-use crate::estimate::forecast::{Forecast, RunnerUp};
+use crate::estimate::forecast::{Forecast, PeakMemory, RunnerUp};
 use crate::estimate::simulate::Calls;
 use crate::layout::Mesh;
 use crate::placement::Placement;
 use climb::Climb;
+use fit::{Capacity, Closest};
 use price::Prices;
 use runners_up::Obvious;
 use space::Space;
@@ -27,6 +28,11 @@ pub use warnings::{is_rule_of_thumb, searched_source};
 
 /// The part of a GPU's memory that a chosen plan leaves free, for fragmentation and for errors of the estimates.
 pub const MARGIN: f64 = 0.04;
+
+/// The part of a GPU's memory that a second search may add when the best plan fills the memory up to the [`MARGIN`], or further.
+pub const EDGE_SLACK: f64 = 0.01;
+/// The part of an iteration that a plan must save to give up the [`MARGIN`] where another keeps it.
+const EDGE_SAVING: f64 = 0.2;
 
 /// The fraction by which a plan may be slower than the fastest, if it is simpler.
 pub const TOLERANCE: f64 = 0.02;
@@ -63,47 +69,79 @@ pub struct SearchResult {
     pub runners_up: Vec<RunnerUp>,
     /// Optimality gap: the most that a plan of the candidate meshes could save with unlimited memory, 0 to 1 of an iteration.
     pub left: f64,
+    /// Whether the plan gives up the [`MARGIN`] only to save time, so that the devices do not count as too small.
+    pub spends_margin: bool,
 }
 
 /// Finds the simplest plan within the [`TOLERANCE`] of the fastest. It is at least as fast as all of `known` that fit.
 ///
-/// If no plan fits, the result is one that lacks least: it cuts into the [`MARGIN`], or else needs too much host memory. Only
-/// exceeding a device's memory is an error, which holds the forecast of the smallest plan.
+/// If no plan keeps the [`MARGIN`] or fits the hosts, the result needs at most [`EDGE_SLACK`] more memory than the smallest plan.
+/// Only exceeding a device's memory is an error, which holds the forecast of the smallest plan.
 pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Result<SearchResult, Box<Forecast>> {
     let known = Vec::from_iter(known.iter().map(|placement| plan_of(calls, placement)));
     let closest = fit::closest(calls, &known, QUICK_WALKS + budget.plans / PLANS_PER_WALK);
-    let result = |plan: &[Mesh]| {
-        let placement = placement(calls, plan);
-        let workload = &calls.costs.workload;
-        let place = searched_source(&placement, workload.graph, workload.shapes, &calls.costs.cluster.device.name);
-        let best = Forecast { place, ..Forecast::new(calls, &placement) };
-        SearchResult { best, placement, runners_up: vec![], left: 0.0 }
-    };
-    if closest.needed.device > calls.costs.cluster.device.memory {
-        return Err(Box::new(result(&closest.plan).best));
+    let cluster = calls.costs.cluster;
+    if closest.needed.device > cluster.device.memory {
+        return Err(Box::new(result(calls, &closest.plan).best));
     }
 
-    let prices = Prices::new(calls, closest.needed);
+    // The smallest plans save their last megabytes at any cost in time, such as by decoding few responses at once.
+    let slack = if cluster.device.is_host() { 0 } else { (EDGE_SLACK * cluster.device.memory as f64) as u64 };
+    let with_slack = |peak: u64| Capacity { device: cluster.device.memory.min(peak + slack), ..closest.needed };
+    if closest.needed.device > Capacity::of(cluster).device {
+        return Ok(search_within(calls, with_slack(closest.needed.device), &closest, &known, budget));
+    }
+
+    let found = search_within(calls, closest.needed, &closest, &known, budget);
+    let roomier = with_slack(found.best.peak().map_or(0, PeakMemory::total));
+    if roomier.device <= closest.needed.device {
+        return Ok(found);
+    }
+    let at_edge = Closest { plan: plan_of(calls, &found.placement), needed: roomier };
+    let beyond = search_within(calls, roomier, &at_edge, &known, budget);
+    let saves_enough = beyond.best.seconds < (1.0 - EDGE_SAVING) * found.best.seconds;
+    Ok(if saves_enough { SearchResult { spends_margin: true, ..beyond } } else { found })
+}
+
+/// The result for a plan, without alternatives.
+fn result(calls: &Calls, plan: &[Mesh]) -> SearchResult {
+    let placement = placement(calls, plan);
+    let workload = &calls.costs.workload;
+    let place = searched_source(&placement, workload.graph, workload.shapes, &calls.costs.cluster.device.name);
+    let best = Forecast { place, ..Forecast::new(calls, &placement) };
+    SearchResult { best, placement, runners_up: vec![], left: 0.0, spends_margin: false }
+}
+
+/// Searches among the plans that stay within a capacity, as `closest` does.
+fn search_within(
+    calls: &Calls,
+    capacity: Capacity,
+    closest: &Closest,
+    known: &[Vec<Mesh>],
+    budget: &SearchBudget,
+) -> SearchResult {
+    let prices = Prices::new(calls, capacity);
     let rating = |call, mesh| prices.rate(call, mesh);
     let space = Space::new(calls, &rating);
     if space.model_calls.is_empty() {
-        return Ok(result(&closest.plan));
+        return result(calls, &closest.plan);
     }
     // Few plans are as small as one that does not fit.
     let work = work(&space, budget) / if closest.fits(calls) { 1 } else { 4 };
 
     let mut climb = Climb::new(&space, &prices, budget.seed);
-    let obvious = Obvious::all(&mut climb, &known);
+    let obvious = Obvious::all(&mut climb, known);
     let mut starts = starts::starts(&mut climb, work / 4);
     starts.extend(known.iter().chain([&closest.plan]).filter_map(|plan| climb.repaired(plan.clone(), f64::INFINITY)));
     climb.speed_up(starts, work);
     let bound = exact::lower_bound(&mut climb, work / 16);
 
     let ceiling = known.iter().filter_map(|plan| prices.price(plan).ok()).fold(f64::INFINITY, f64::min);
-    let mut result = result(&climb.simplest(ceiling, work / 6).map_or(closest.plan, |simplest| simplest.plan));
+    let simplest = climb.simplest(ceiling, work / 6);
+    let mut result = result(calls, simplest.as_ref().map_or(&closest.plan, |simplest| &simplest.plan));
     result.runners_up = obvious.into_iter().filter_map(|plan| plan.runner_up(&climb, &result.best)).collect();
     result.left = 1.0 - (bound.min(climb.fastest) / result.best.seconds).min(1.0);
-    Ok(result)
+    result
 }
 
 /// Any plan that fits the hosts, and the devices with their [`MARGIN`]. It takes milliseconds, and the plan may be slow.
