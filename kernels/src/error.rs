@@ -6,6 +6,10 @@ use std::panic::Location;
 /// The phrases with which CUDA and libtorch's allocators report that memory has run out.
 const OUT_OF_MEMORY: [&str; 2] = ["out of memory", "can't allocate memory"];
 
+/// The parts of an assertion that takes the place of that report. libtorch's allocator asks NVML for the GPU's processes only to
+/// write that report, and NVML refuses on a MIG instance.
+const HIDDEN_OUT_OF_MEMORY: [&str; 2] = ["NVML_SUCCESS ==", "CUDACachingAllocator"];
+
 /// A failure to prepare or to run a kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KernelError {
@@ -31,6 +35,10 @@ impl KernelError {
     /// read from the text.
     pub fn backend(error: impl fmt::Display) -> Self {
         let text = error.to_string();
+        if HIDDEN_OUT_OF_MEMORY.iter().all(|part| text.contains(part)) {
+            let message = "CUDA out of memory; NVML gives no details on this GPU, as under MIG".into();
+            return KernelError { kind: KernelErrorKind::OutOfMemory, message };
+        }
         let is_out_of_memory = OUT_OF_MEMORY.iter().any(|phrase| text.contains(phrase));
 
         KernelError {
@@ -73,5 +81,12 @@ mod tests {
         assert_eq!(error.kind, KernelErrorKind::OutOfMemory);
         assert_eq!(error.message, "attention: CUDA out of memory");
         assert_eq!(KernelError::backend("illegal address").context("out of memory").kind, KernelErrorKind::Backend);
+    }
+
+    #[test]
+    fn backend_error_recognises_running_out_of_memory_under_mig() {
+        let assertion = |file| format!("NVML_SUCCESS == r INTERNAL ASSERT FAILED at \"/pytorch/c10/cuda/{file}\":1154");
+        assert_eq!(KernelError::backend(assertion("CUDACachingAllocator.cpp")).kind, KernelErrorKind::OutOfMemory);
+        assert_eq!(KernelError::backend(assertion("PeerToPeerAccess.cpp")).kind, KernelErrorKind::Backend);
     }
 }

@@ -57,7 +57,9 @@ impl CommErrorKind {
     /// Classifies an error of gloo, NCCL or libtorch, which give the cause as text only.
     fn from_backend(text: &str) -> Self {
         let text = text.to_lowercase();
-        if text.contains("out of memory") || text.contains("can't allocate memory") {
+        // Under MIG, libtorch's allocator fails an assertion instead of reporting that memory has run out.
+        let is_hidden = text.contains("nvml_success ==") && text.contains("cudacachingallocator");
+        if is_hidden || text.contains("out of memory") || text.contains("can't allocate memory") {
             CommErrorKind::OutOfMemory
         } else {
             CommErrorKind::Other

@@ -10,9 +10,10 @@ use crate::cause::Cause;
 pub(crate) const INSTALLATION_HELP: &str = "no response has caused this, so it cannot become a reward; install what is missing or correct the code, then resume the run";
 
 /// Phrases of out-of-memory errors on a GPU, as in `failures.py`.
-pub(crate) const GPU_IS_FULL: [&str; 8] = [
+pub(crate) const GPU_IS_FULL: [&str; 9] = [
     "cuda out of memory",
     "cuda error: out of memory",
+    "nvml_success == r internal assert failed at \"/pytorch/c10/cuda/cudacachingallocator",
     "cublas_status_alloc_failed",
     "cudaerrormemoryallocation",
     "cuda_error_out_of_memory",

@@ -39,6 +39,7 @@ STATUSES = dict.fromkeys([408, *range(500, 600)], "transient") | dict.fromkeys([
 GPU_IS_FULL = (
     "cuda out of memory",  # PyTorch
     "cuda error: out of memory",  # PyTorch
+    'nvml_success == r internal assert failed at "/pytorch/c10/cuda/cudacachingallocator',  # PyTorch under MIG
     "cublas_status_alloc_failed",  # cuBLAS
     "cudaerrormemoryallocation",  # the CUDA runtime
     "cuda_error_out_of_memory",  # the CUDA driver
