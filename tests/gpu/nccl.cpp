@@ -514,6 +514,7 @@ Result ncclAllReduce(const char *from, char *to, size_t count, int type, int red
         access(members, "ncclAllReduce", to, count * width(type), Use::Write);
         reduce_any(members, {"all_reduce", type, reduction, 0, count}, from, to, -1);
         gpu::hang_if(members.device, "nccl:hang");
+        if (!std::getenv("NCCL_P2P_DISABLE")) gpu::hang_if(members.device, "nccl:direct_copies");
         if (gpu::has_fault(members.device, "nccl:wrong")) to[count * width(type) - 1] ^= 1;
     });
 }

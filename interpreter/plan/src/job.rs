@@ -143,6 +143,9 @@ pub struct Job {
     pub plan_origin: Option<PlanOrigin>,
 }
 
+/// The variable that makes NCCL send data through the host, instead of directly between GPUs.
+pub const P2P_DISABLE: &str = "NCCL_P2P_DISABLE";
+
 /// The part of a plan that the user has fixed. A resumed run may change the rest if the plan no longer fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

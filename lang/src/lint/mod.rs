@@ -287,6 +287,7 @@ rules! {
     ConstantAnswer r431_constant_answer: Outside,
     RewardExploited r432_reward_exploited: Outside,
     ChosenLessLikely r433_chosen_less_likely: Outside,
+    DirectCopiesHang r434_direct_copies_hang: Outside,
 }
 
 /// A diagnostic code with its explanation.

@@ -115,6 +115,26 @@ fn slow_collective_trial_times_out_and_suggests_workarounds() {
 }
 
 #[test]
+fn slow_collective_trial_finds_that_direct_copies_hang() {
+    let scene = scene();
+    let new_machine = scene.path("machine").display().to_string();
+    let variables = [(LINK, "nccl:direct_copies"), (HUNG_CHECK, "all_reduce"), ("NCCL_HOSTID", &*new_machine)];
+    let ran = run(&scene, &variables, DENSE, "given");
+    let output = unwrapped_output(&ran);
+    assert!(ran.code == 1 && output.contains("R434") && output.contains("`export NCCL_P2P_DISABLE=1`"), "{output}");
+
+    // A run that has chosen its device stays on both GPUs.
+    let words = ["run", DENSE, "--threads", "1", "--layout", "t2", "--no-save", "--out", "chosen"];
+    let ran = on_gpu(&scene, &[&variables[..], &[TWO_GPUS, ("RLHF_DEVICE", "")]].concat(), &words);
+    let output = unwrapped_output(&ran);
+    assert!(
+        ran.code == 0 && output.contains("so the run starts again with it") && !output.contains("using the CPU"),
+        "{output}"
+    );
+    assert_eq!(metrics(&scene, "chosen").len(), 2);
+}
+
+#[test]
 fn slow_collective_trial_failure_falls_back_to_the_cpu_if_no_device_is_set() {
     let words = ["run", DENSE, "--threads", "1", "--layout", "t2", "--no-save"];
     let ran = on_gpu(&scene(), &[TWO_GPUS, ("RLHF_DEVICE", ""), (LINK, "nccl:wrong")], &words);

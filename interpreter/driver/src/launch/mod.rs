@@ -43,6 +43,8 @@ pub struct Launcher {
     quirks: DriverQuirks,
     /// Whether an inference server on another machine joins the ranks through NCCL.
     has_remote_nccl_peer: bool,
+    /// Whether NCCL sends data through the host, instead of directly between GPUs.
+    pub(crate) avoids_direct_copies: bool,
 }
 
 impl Launcher {
@@ -58,7 +60,14 @@ impl Launcher {
             Target::Gpus(_) => DriverQuirks::probe(&libraries),
             Target::Cpu | Target::RemoteGpus => DriverQuirks::default(),
         };
-        Ok(Launcher { rank, libraries, visible_devices, quirks, has_remote_nccl_peer: false })
+        Ok(Launcher {
+            rank,
+            libraries,
+            visible_devices,
+            quirks,
+            has_remote_nccl_peer: false,
+            avoids_direct_copies: false,
+        })
     }
 
     /// The launcher for ranks that run this program.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use rlhf_base::disk;
 use rlhf_lang::graph::{Engine, Transfer};
-use rlhf_plan::job::RankArgs;
+use rlhf_plan::job::{P2P_DISABLE, RankArgs};
 use rlhf_workers::process::environment::HUGE_PAGES;
 use url::{Host, Url};
 
@@ -48,6 +48,10 @@ pub fn of_rank(launcher: &Launcher, rank_args: Option<&RankArgs>) -> Vec<(&'stat
     // If all of NCCL's peers are on this machine, its sockets stay on loopback.
     if rank_args.is_some_and(|rank_args| is_loopback(&rank_args.meet)) && !launcher.has_remote_nccl_peer {
         defaults.push(("NCCL_SOCKET_IFNAME", "lo".into()));
+    }
+
+    if launcher.avoids_direct_copies {
+        defaults.push((P2P_DISABLE, "1".into()));
     }
 
     defaults.retain(|(name, _)| is_unset(name));

@@ -240,6 +240,8 @@ struct Request {
     template_time: i64,
     /// Whether this process repeats a launch that has just run out of GPU memory.
     follows_out_of_memory: bool,
+    /// Whether an earlier launch has found that direct copies between the GPUs hang.
+    avoids_direct_copies: bool,
 }
 
 /// Source of a run's program.
@@ -260,6 +262,7 @@ impl Request {
             submitted: None,
             template_time: rlhf_text::local_time(),
             follows_out_of_memory: false,
+            avoids_direct_copies: false,
         }
     }
 

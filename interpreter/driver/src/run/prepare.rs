@@ -198,7 +198,8 @@ fn find_launcher(request: &Request, validated: &Validated, placed: &Placed) -> R
         DeviceType::Cpu => Target::Cpu,
         DeviceType::Cuda => Target::Gpus(placed.gpus.clone()),
     };
-    let launcher = Launcher::find(request.options.rank_executable.as_deref(), &target)?;
+    let mut launcher = Launcher::find(request.options.rank_executable.as_deref(), &target)?;
+    launcher.avoids_direct_copies = request.avoids_direct_copies;
     Ok((launcher, device::gpu_line(choice, placed)))
 }
 

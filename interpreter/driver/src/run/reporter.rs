@@ -66,7 +66,7 @@ impl GpuAttempt {
     fn is_device_fault(&self, diagnostic: &Diagnostic) -> bool {
         let blames_device = match diagnostic.known_code() {
             // A rank has crashed, stalled or run out of memory, or the collectives have failed their trial.
-            Some(Code::RankLost | Code::CollectivesFailed) => true,
+            Some(Code::RankLost | Code::CollectivesFailed | Code::DirectCopiesHang) => true,
             Some(_) => false,
             None => self.rank_blames_device,
         };

@@ -1,5 +1,6 @@
 //! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled. A run that
-//! has taken the GPUs by itself, and cannot start on them, is launched again: with a smaller plan, on one GPU, or on the CPU.
+//! has taken the GPUs by itself, and cannot start on them, is launched again: without direct copies between the GPUs, with a
+//! smaller plan, on one GPU, or on the CPU.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
@@ -166,7 +167,7 @@ enum Fallback {
     Cpu(CpuFallback),
 }
 
-/// Changes `request` to the first fallback that applies: a smaller plan, one GPU, or the CPU.
+/// Changes `request` to the first fallback that applies: no direct copies, a smaller plan, one GPU, or the CPU.
 fn fall_back(request: &mut Request, start: FailedStart) -> Fallback {
     let FailedStart { failure, dir, ranks, has_launched, is_out_of_memory, one_gpu_suffices } = start;
 
@@ -176,7 +177,11 @@ fn fall_back(request: &mut Request, start: FailedStart) -> Fallback {
         request.options.continues = true;
     }
 
-    if is_out_of_memory && !request.follows_out_of_memory {
+    if failure.code == Code::DirectCopiesHang {
+        request.avoids_direct_copies = true;
+        let message = format!("{}, so the run starts again with it", failure.message);
+        Fallback::Gpus(as_warning(Diagnostic { message, ..failure }))
+    } else if is_out_of_memory && !request.follows_out_of_memory {
         request.follows_out_of_memory = true;
         Fallback::Gpus(as_warning(failure))
     } else if one_gpu_suffices {

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use rlhf_base::progress;
 use rlhf_comm::{Control, Group, gloo};
 use rlhf_formats::doctor::{Finding, HANG_SECONDS, Verdict};
-use rlhf_plan::job::{Event, Job, RankArgs};
+use rlhf_graph::diag::Code;
+use rlhf_plan::job::{Event, Job, P2P_DISABLE, RankArgs};
 
 use super::cache::TrialCache;
 use super::collectives::CollectiveChecks;
@@ -23,6 +24,12 @@ use crate::ranks::rendezvous::Meeting;
 
 /// The verb of `rlhf-rank` that starts a child of the trial.
 pub const TRIAL: &str = "trial";
+
+/// The variables by which a user has decided whether NCCL copies directly between GPUs.
+const P2P_VARIABLES: [&str; 2] = [P2P_DISABLE, "NCCL_P2P_LEVEL"];
+
+/// Time that a repeated attempt with direct copies gets, beyond twice that of the attempt without them.
+const RETRY_SLACK: Duration = Duration::from_secs(10);
 
 /// Interval at which a rank asks whether another one's child has failed.
 const POLL: Duration = Duration::from_millis(500);
@@ -46,6 +53,11 @@ pub(super) struct HangLimits {
 impl HangLimits {
     pub fn new(job: &Job) -> HangLimits {
         HangLimits { usual: time_limit(job.placement.ranks), patience: Duration::from_secs_f64(job.patience) }
+    }
+
+    /// These limits, shortened for an attempt whose hang does not end the run.
+    fn within(self, limit: Duration) -> HangLimits {
+        HangLimits { patience: limit.min(self.usual).min(self.patience), ..self }
     }
 
     /// Time after which a check counts as hung. A collective without a fallback gets the whole patience: its hang
@@ -82,19 +94,74 @@ pub(super) fn first_objection(
         emit(Event::Note { text: "check the collectives, once for these GPUs".into() });
     }
 
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg(TRIAL).args(rank_args.words()).envs(gloo::child_world(TRIAL));
-    let (mut child, events) = supervisor::start(command, checks)?;
-    // The child lives until the vote is over: its end would look like a failure to the others.
-    let objection =
-        watch(HangLimits::new(job), &events, &vote).and_then(|local_objection| vote.first_objection(local_objection));
-    child.kill()?;
-    child.wait()?;
+    let trial = Trial { meeting, rank_args, checks };
+    let limits = HangLimits::new(job);
+    let is_one_machine = meeting.machines.local_ranks(rank_args.rank).len() == rank_args.ranks;
+    let has_chosen_transport = P2P_VARIABLES.iter().any(|name| std::env::var_os(name).is_some());
+    let objection = if is_one_machine && !vote.any(has_chosen_transport)? {
+        trial.detect_hanging_direct_copies(limits)?
+    } else {
+        trial.attempt(TRIAL, limits, &[])?
+    };
 
-    if let (Ok(None), Some(cache)) = (&objection, cache) {
+    if let (None, Some(cache)) = (&objection, cache) {
         cache.record_pass();
     }
-    objection
+    Ok(objection)
+}
+
+/// A rank's part in the trial.
+struct Trial<'t> {
+    meeting: &'t Meeting,
+    rank_args: &'t RankArgs,
+    checks: &'t CollectiveChecks,
+}
+
+impl Trial<'_> {
+    /// Runs the checks, and fails with R434 if they hang twice with direct copies and pass without.
+    fn detect_hanging_direct_copies(&self, limits: HangLimits) -> Result<Option<Finding>> {
+        let is_required = |finding: &Finding| finding.fast_path.is_none();
+        let has_hung = |finding: &Finding| finding.verdict == Verdict::Hung && is_required(finding);
+        let objection = self.attempt(TRIAL, limits.within(limits.usual), &[])?;
+        let Some(hung) = objection.as_ref().filter(|finding| has_hung(finding)) else {
+            return Ok(objection);
+        };
+
+        if self.rank_args.rank == 0 {
+            let text = format!("wait  `{}` is slow or hung, so it is tried with {P2P_DISABLE}=1", hung.check);
+            emit(Event::Note { text });
+        }
+        let start = Instant::now();
+        let through_host = self.attempt("trial-through-host", limits.within(limits.usual), &[(P2P_DISABLE, "1")])?;
+        if through_host.as_ref().is_some_and(is_required) {
+            // NCCL may only be slow to connect.
+            return self.attempt("patient-trial", limits, &[]);
+        }
+
+        // The first attempt may only have been slow to load NCCL. The second has shown how long a loaded one takes.
+        let retried = self.attempt("repeated-trial", limits.within(RETRY_SLACK + 2 * start.elapsed()), &[])?;
+        if !retried.as_ref().is_some_and(has_hung) {
+            return Ok(retried);
+        }
+
+        let message = format!("direct copies between the GPUs hang: `{}` ends only with {P2P_DISABLE}=1", hung.check);
+        let help = format!("`export {P2P_DISABLE}=1` sends the data through the host's memory from the start");
+        Err(Fault::code(Code::DirectCopiesHang, message).help(help))
+    }
+
+    /// Runs the checks once, in child processes with these further variables. Each attempt has its own `name`.
+    fn attempt(&self, name: &'static str, limits: HangLimits, variables: &[(&str, &str)]) -> Result<Option<Finding>> {
+        let vote = TrialVote::new(self.meeting, name)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg(TRIAL).args(self.rank_args.words()).envs(gloo::child_world(name)).envs(variables.iter().copied());
+        let (mut child, events) = supervisor::start(command, self.checks)?;
+
+        // The child lives until the vote is over: its end would look like a failure to the others.
+        let objection = watch(limits, &events, &vote).and_then(|local_objection| vote.first_objection(local_objection));
+        child.kill()?;
+        child.wait()?;
+        objection
+    }
 }
 
 /// The key under which a passed trial is cached. It describes only this machine's ranks and groups, since a scheduler

@@ -234,6 +234,7 @@ codes! {
     R431 ConstantAnswer,
     R432 RewardExploited,
     R433 ChosenLessLikely,
+    R434 DirectCopiesHang,
 }
 
 impl Code {
