@@ -142,6 +142,25 @@ def overlap_counts(capability: int, folder: Path) -> Iterator[Count]:
             yield Count(f"{layout}, {name}: % of collective bytes without computation beside them", exposed, limit)
 
 
+def resharding_counts(capability: int, folder: Path) -> Iterator[Count]:
+    separate = replace(JOBS["reshard-t4-d4"], layers=2, iterations=3)
+    shared = replace(separate, flags=("--layout", "t4", "--threads", "1"))
+    roots = []
+    for name, job in {"separate": separate, "shared": shared}.items():
+        (folder / name).mkdir()
+        roots.append(measure(job, capability, folder / name))
+
+    separate_peak, shared_peak = (find(root, "call train policy").peak_allocated for root in roots)
+    config = read_json(SHAPES / "Qwen3-8B.json")
+    # The embedding and the LM head are most of a model of two layers, so this is a lower bound of its bytes.
+    model_bytes = 2 * 2 * config["vocab_size"] * config["hidden_size"]
+    added = 100 * max(separate_peak - shared_peak, 0) / model_bytes
+    yield Count("dp 4 sampling beside tp 4 training: peak of training, added % of the model's bytes", added, 25)
+    # The allocator gives the released copy its old address again, so its CUDA graphs stay valid.
+    separate_graphs, shared_graphs = (find(root, "call roll").captures for root in roots)
+    yield Count("dp 4 sampling beside tp 4 training: added CUDA graphs", max(separate_graphs - shared_graphs, 0), 0)
+
+
 def hold(cards: list[str]) -> int:
     """Prints every count on every card, and returns the exit code."""
     with ThreadPoolExecutor(2) as pool:
@@ -157,7 +176,8 @@ def hold(cards: list[str]) -> int:
 
 def counts_on(card: str) -> list[Count]:
     counts: list[Count] = []
-    for group in (moe_counts, delta_counts, episode_counts, overlap_counts, reply_counts, sharded_decoding_counts):
+    groups = (moe_counts, delta_counts, episode_counts, overlap_counts, reply_counts, sharded_decoding_counts)
+    for group in (*groups, resharding_counts):
         with tempfile.TemporaryDirectory(prefix="rlhf-dry-") as folder:
             counts += group(CARDS[card].capability, Path(folder))
     return counts

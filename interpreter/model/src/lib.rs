@@ -253,12 +253,7 @@ impl Model {
             // Compact layers have their own storage, so the buffer holds only the parameters before and after them.
             BaseFormat::Nf4 | BaseFormat::Bf16 => zero_shards.ends().iter().map(parallel::zero::length).sum(),
         };
-        let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
-            let bytes = len as u64 * dtype.bytes() as u64;
-            let message = format!("out of memory for {} MB of weights", bytes.div_ceil(1_000_000));
-            Fault { kind: FaultKind::OutOfMemory { detail: message.clone() }, ..Fault::new(message) }
-        })?;
-        rlhf_kernels::storage::prefer_huge_pages(&flat);
+        let flat = uninitialised_weights(len, dtype, part.device)?;
         let compact_layers = CompactLayers::blank(&layout, part, dtype.kind()).map(Rc::new);
 
         let model = Model {
@@ -459,6 +454,22 @@ impl Model {
         self.view();
     }
 
+    /// Frees the weights of a plain model. No pass may run until [`Model::allocate_weights`] has been called, and they are filled.
+    ///
+    /// The CUDA graphs are kept. They are used again only if the new buffer has the old one's address.
+    pub fn release_weights(&mut self) {
+        self.flat = Tensor::empty([0], (self.dtype.kind(), self.device()));
+        self.weights = self.layout.weights.ends(|_| Tensor::new());
+    }
+
+    /// Gives a model whose weights were released an uninitialised buffer.
+    pub fn allocate_weights(&mut self) -> Result<()> {
+        let len = self.zero_shards.len(self.zero_shards.weights());
+        self.flat = uninitialised_weights(len, self.dtype, self.device())?;
+        self.view();
+        Ok(())
+    }
+
     /// Whether replicas divide its experts, so that their passes exchange tokens.
     pub fn exchanges_tokens(&self) -> bool {
         self.shard.expert_replica.count > 1 && self.config.routing.is_some()
@@ -489,4 +500,14 @@ impl Model {
     pub fn dtype(&self) -> Dtype {
         self.dtype
     }
+}
+
+fn uninitialised_weights(len: i64, dtype: Dtype, device: Device) -> Result<Tensor> {
+    let flat = Tensor::f_empty([len], (dtype.kind(), device)).map_err(|_| {
+        let bytes = len as u64 * dtype.bytes() as u64;
+        let message = format!("out of memory for {} MB of weights", bytes.div_ceil(1_000_000));
+        Fault { kind: FaultKind::OutOfMemory { detail: message.clone() }, ..Fault::new(message) }
+    })?;
+    rlhf_kernels::storage::prefer_huge_pages(&flat);
+    Ok(flat)
 }

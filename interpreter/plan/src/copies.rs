@@ -2,7 +2,8 @@
 //!
 //! Calls that shard a model differently each need a *copy* of its weights. Training updates only the *source* copy, and
 //! the others are resharded from it. A *late* copy deliberately lags the source by one iteration, for `stale:`. An EMA
-//! model moves *toward* another model, its *target*.
+//! model moves *toward* another model, its *target*. A *transient* copy has memory only from its reallocation to its
+//! last reader.
 
 use std::collections::BTreeMap;
 
@@ -153,6 +154,15 @@ impl Copies {
         let source = |copy: &WeightCopy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
         let mut late = self.all.iter().filter(|c| c.late);
         late.any(|copy| source(copy) != Some(copy.mesh.ranks()))
+    }
+
+    /// Whether every use of a copy in an iteration or an evaluation follows a reallocation that overwrites all of it. With
+    /// LoRA, only the adapters are overwritten.
+    pub fn is_overwritten_before_use(&self, graph: &Graph, id: CopyId) -> bool {
+        let copy = self.get(id);
+        let is_updated =
+            self.of.iter().any(|(node, used)| *used == id && graph.dag.node(NodeId(*node)).kind.changes().is_some());
+        self.source.contains_key(&copy.model) && !is_updated && !copy.late && graph.model(copy.model).lora.is_none()
     }
 
     /// Whether a copy is on the host between its uses. Offloaded optimizer state stays there, and needs no instruction.

@@ -37,6 +37,8 @@ pub(crate) struct Lowering<'g> {
     overlaps: bool,
     /// The copies that are refreshed right after a `train` call, with that call.
     prefetched: BTreeMap<CopyId, NodeId>,
+    /// See [`RankProgram::transient`].
+    transient: Vec<CopyId>,
     /// The step, then the evaluations.
     scopes: Vec<ScopePlan>,
 }
@@ -62,11 +64,15 @@ impl<'g> Lowering<'g> {
             reporter: 0,
             overlaps: false,
             prefetched: BTreeMap::new(),
+            transient: vec![],
             scopes: vec![],
         };
 
         lowering.sections = lowering.sections();
         lowering.plan_overlap();
+        let copies =
+            (0..lowering.copies.all.len() as u32).map(CopyId).filter(|copy| !lowering.prefetched.contains_key(copy));
+        lowering.transient = copies.filter(|copy| lowering.copies.is_overwritten_before_use(graph, *copy)).collect();
         let scopes = scopes(graph).map(|scope| lowering.plan_scope(scope));
         lowering.scopes = scopes.collect();
         lowering
@@ -228,6 +234,7 @@ impl<'g> Lowering<'g> {
             evals: lists.collect(),
             overlaps: self.overlaps,
             prefetched: self.prefetched.keys().copied().collect(),
+            transient: self.transient.clone(),
             sections: self.sections.clone(),
             callers: rewards.filter_map(|id| Some((id.0, self.participants(id)?))).collect(),
             reporter: self.reporter,
@@ -277,7 +284,7 @@ impl<'g> Lowering<'g> {
         for id in results.clone().filter(carries_state).chain(results) {
             list.ensure_present(*id);
         }
-        self.with_offloads(list.instructions, rank)
+        self.with_lifetimes(list.instructions, rank)
     }
 
     /// Appends the sends of a node's results that fall to this rank of its mesh.
@@ -309,29 +316,37 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    /// Inserts a reload before each copy's first use and an offload after its last.
-    fn with_offloads(&self, list: Vec<Instruction>, rank: usize) -> Vec<Instruction> {
-        let mut before: Vec<Vec<CopyId>> = vec![vec![]; list.len()];
+    /// Inserts a reload before the first use of each offloaded copy. After a copy's last use, it inserts an offload, or a
+    /// release if the copy is transient.
+    fn with_lifetimes(&self, list: Vec<Instruction>, rank: usize) -> Vec<Instruction> {
+        let mut before: Vec<Vec<Instruction>> = vec![vec![]; list.len()];
         let mut after = before.clone();
-        for copy in (0..self.copies.all.len()).map(|c| CopyId(c as u32)) {
-            if !self.copies.is_offloaded(copy) || !self.copies.get(copy).mesh.ranks().contains(&rank) {
+        let refill = list.iter().position(|instruction| self.refill.map(Instruction::Call) == Some(*instruction));
+        // Other ranks wait for the sends after a call, so these go first.
+        let past_sends =
+            |call: usize| call + list[call + 1..].iter().take_while(|i| matches!(i, Instruction::Send { .. })).count();
+
+        for copy in (0..self.copies.all.len() as u32).map(CopyId) {
+            let is_transient = self.transient.contains(&copy);
+            if !(is_transient || self.copies.is_offloaded(copy)) || !self.copies.get(copy).mesh.ranks().contains(&rank)
+            {
                 continue;
             }
             let uses = |i: &Instruction| self.uses(i, copy);
-            if let (Some(first), Some(last)) = (list.iter().position(uses), list.iter().rposition(uses)) {
-                before[first].push(copy);
-                // Other ranks wait for the sends after a call, so these go first.
-                let sends = list[last + 1..].iter();
-                let sends = sends.take_while(|i| matches!(i, Instruction::Send { .. })).count();
-                after[last + sends].push(copy);
+            let Some((first, last)) = list.iter().position(uses).zip(list.iter().rposition(uses)) else { continue };
+
+            if is_transient {
+                // The copy serves all rounds. They repeat the list up to the refill node, but nothing after it.
+                after[past_sends(last).max(refill.unwrap_or(0))].push(Instruction::Release(copy));
+            } else {
+                before[first].push(Instruction::Reload(copy));
+                after[past_sends(last)].push(Instruction::Offload(copy));
             }
         }
 
         let mut instructions = Vec::with_capacity(list.len());
-        for (i, instruction) in list.into_iter().enumerate() {
-            instructions.extend(before[i].iter().copied().map(Instruction::Reload));
-            instructions.push(instruction);
-            instructions.extend(after[i].iter().copied().map(Instruction::Offload));
+        for ((before, instruction), after) in before.into_iter().zip(list).zip(after) {
+            instructions.extend(before.into_iter().chain([instruction]).chain(after));
         }
         instructions
     }

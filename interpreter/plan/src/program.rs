@@ -10,7 +10,7 @@ use rlhf_graph::{Graph, NodeId, Scope};
 use serde::{Deserialize, Serialize};
 
 pub use crate::copies::{CopyId, WeightCopy};
-use crate::layout::Mesh;
+use crate::layout::{Mesh, Offload};
 use crate::lower::Lowering;
 use crate::placement::Placement;
 
@@ -39,6 +39,9 @@ pub struct RankProgram {
     /// The copies that the step refreshes for the next iteration, right after the update of their source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub prefetched: Vec<CopyId>,
+    /// The copies that have memory only from their [`Instruction::Reallocate`] to their [`Instruction::Release`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transient: Vec<CopyId>,
     /// The sections: ranges of ranks that take part in the same model calls. A section shares one copy of the values that it needs,
     /// and evaluates expressions together.
     pub sections: Vec<Range<usize>>,
@@ -79,6 +82,8 @@ pub enum Instruction {
     Offload(CopyId),
     /// Moves the offloaded part of a copy back to the device.
     Reload(CopyId),
+    /// Frees a transient copy after its last reader. The next reallocation allocates it again.
+    Release(CopyId),
 }
 
 impl RankProgram {
@@ -152,6 +157,11 @@ impl RankProgram {
     /// The instructions of the step and of all evaluations.
     pub fn instructions(&self) -> impl Iterator<Item = &Instruction> {
         self.step.iter().chain(self.evals.iter().flatten())
+    }
+
+    /// Whether a copy is in host memory between its uses. A transient copy is not, since it is freed instead.
+    pub fn is_offloaded(&self, id: CopyId) -> bool {
+        self.copy(id).mesh.layout.offload == Some(Offload::Host) && !self.transient.contains(&id)
     }
 
     /// A copy. Ids come only from this program.

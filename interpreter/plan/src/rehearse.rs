@@ -11,7 +11,6 @@ use rlhf_graph::source::Span;
 use rlhf_graph::{Graph, ModelId, NodeId, Scope};
 
 use crate::copies::CopyId;
-use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
 use crate::placement::Placement;
 use crate::program::{Instruction, RankProgram};
@@ -48,6 +47,7 @@ pub fn rehearse(graph: &Graph, placement: &Placement, programs: &[RankProgram]) 
         needs: Needs::of(graph),
         has_result: vec![vec![false; nodes]; programs.len()],
         offloaded: programs.iter().map(|p| initially_offloaded(first, p.rank)).collect(),
+        released: vec![first.transient.clone(); programs.len()],
         versions: vec![0; first.copies.len()],
         newest: vec![0; graph.models.len()],
         started: vec![0; graph.models.len()],
@@ -67,9 +67,8 @@ pub fn rehearse(graph: &Graph, placement: &Placement, programs: &[RankProgram]) 
 
 /// Whether a copy's weights start in host memory on a rank, by copy.
 fn initially_offloaded(program: &RankProgram, rank: usize) -> Vec<bool> {
-    let copies = program.copies.iter().map(|c| c.mesh);
-    let offloaded = |m: Mesh| m.layout.offload == Some(Offload::Host) && m.ranks().contains(&rank);
-    copies.map(offloaded).collect()
+    let copies = (0..program.copies.len() as u32).map(CopyId);
+    copies.map(|id| program.is_offloaded(id) && program.copy(id).mesh.ranks().contains(&rank)).collect()
 }
 
 struct DryRun<'a> {
@@ -81,6 +80,8 @@ struct DryRun<'a> {
     has_result: Vec<Vec<bool>>,
     /// Whether a copy is in host memory, by rank and copy.
     offloaded: Vec<Vec<bool>>,
+    /// The transient copies that have no memory, by rank.
+    released: Vec<Vec<CopyId>>,
     /// Weight version, by copy.
     versions: Vec<usize>,
     /// Latest version, by model.
@@ -177,6 +178,7 @@ impl<'a> DryRun<'a> {
             }
             Instruction::Offload(copy) => self.offloaded[rank][copy.0 as usize] = true,
             Instruction::Reload(copy) => self.offloaded[rank][copy.0 as usize] = false,
+            Instruction::Release(copy) => self.released[rank].push(copy),
             Instruction::Call(_) | Instruction::Reallocate { .. } => {
                 let group = self.group(instruction, rank);
                 let arrived = state.arrived.entry((instruction, group.0.start)).or_default();
@@ -259,6 +261,15 @@ impl<'a> DryRun<'a> {
             let message = format!("rank {rank} reaches {place} with `{model}` in host memory");
             return Err(self.fault(vec![rank], message, &[instruction]));
         }
+
+        if let Instruction::Call(id) = instruction {
+            let others = self.programs[0].other_copies.get(&id.0).into_iter().flatten();
+            if let Some(copy) = copies.iter().flatten().chain(others).find(|copy| self.released[rank].contains(copy)) {
+                let model = self.model(self.programs[0].copy(*copy).model);
+                let message = format!("rank {rank} reaches {} with `{model}` released", self.describe(instruction));
+                return Err(self.fault(vec![rank], message, &[instruction]));
+            }
+        }
         Ok(())
     }
 
@@ -268,6 +279,7 @@ impl<'a> DryRun<'a> {
             Instruction::Call(id) => id,
             Instruction::Reallocate { from, to } => {
                 self.versions[to.0 as usize] = self.versions[from.0 as usize];
+                group.ranks().for_each(|rank| self.released[rank].retain(|copy| *copy != to));
                 return Ok(());
             }
             _ => return Ok(()),
@@ -410,7 +422,10 @@ impl<'a> DryRun<'a> {
                 let node = self.graph.dag.node(node);
                 (node.span, format!("`{}`", node.name))
             }
-            Instruction::Reallocate { to: copy, .. } | Instruction::Offload(copy) | Instruction::Reload(copy) => {
+            Instruction::Reallocate { to: copy, .. }
+            | Instruction::Offload(copy)
+            | Instruction::Reload(copy)
+            | Instruction::Release(copy) => {
                 let model = self.graph.model(self.programs[0].copy(copy).model);
                 (model.span, format!("`{}`", model.name))
             }

@@ -45,7 +45,8 @@ fn only_rank_flag_matches_real_counts_and_leaves_no_checkpoint() {
     scene.train(&[&run[..], &["all"]].concat());
     let real_counts = Vec::from_iter((0..4).map(|rank| counts(&scene, "all", rank)));
     let moved = real_counts.iter().map(|rank| rank.calls["move policy"].weight_bytes);
-    assert_eq!(scene.metrics("all", "step")[1]["moved_bytes"], moved.sum::<u64>());
+    let reported = scene.metrics("all", "step").into_iter().filter_map(|step| step["moved_bytes"].as_u64());
+    assert_eq!(reported.sum::<u64>(), moved.sum::<u64>());
 
     for rank in [0, 3] {
         let out = rank.to_string();

@@ -60,7 +60,7 @@ fn plan_and_layout_flags_override_the_plan_of_the_program() {
     };
 
     let default = lists(&[]);
-    assert_contains(&default.out, &[PAIR, "reallocate  policy d2t1p1 to d1t2p1, if it has changed"]);
+    assert_contains(&default.out, &[PAIR, "reallocate  policy d2t1p1 to d1t2p1", "release     policy d1t2p1"]);
     assert_contains(&lists(&["--layout", "p2"]).out, &["roll on gpus(0, 2) { pp: 2 }", "step, ranks 0, 1"]);
     assert_contains(&lists(&["--plan", "one.rlhf"]).out, &["gpus: 1", "step, rank 0"]);
     assert_contains(&lists(&["--ranks", "2"]).out, &[PAIR]);

@@ -7,6 +7,7 @@
 //! other meshes need a transfer from there. A *prefetch* is a transfer that runs right after the update, for a call of
 //! the next iteration.
 
+mod lifetimes;
 mod logits;
 mod occupancy;
 mod reshardings;

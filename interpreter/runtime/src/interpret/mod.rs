@@ -275,7 +275,7 @@ impl Rank<'_> {
             Instruction::Reallocate { to, .. } => {
                 format!("move {}", graph.model(program.copy(to).model).name)
             }
-            Instruction::Offload(_) | Instruction::Reload(_) => OTHER.into(),
+            Instruction::Offload(_) | Instruction::Reload(_) | Instruction::Release(_) => OTHER.into(),
         }
     }
 
@@ -288,6 +288,7 @@ impl Rank<'_> {
             Instruction::Reallocate { from, to } => self.reallocate((from, to), scope, frame),
             Instruction::Offload(copy) => self.copies.offload(copy),
             Instruction::Reload(copy) => self.copies.reload(copy),
+            Instruction::Release(copy) => self.copies.release(copy),
         }
     }
 

@@ -178,7 +178,9 @@ impl Rank<'_> {
         frame: &mut Frame,
     ) -> Result<()> {
         let model: ModelId = self.setup.program.copy(to).model;
-        if self.copies.has_version(to, version) {
+        // A transient copy lasts through the rounds of one iteration.
+        let is_transient = self.setup.program.transient.contains(&to);
+        if self.copies.has_version(to, version) && (!is_transient || frame.round > 0) {
             return Ok(());
         }
 
@@ -190,6 +192,7 @@ impl Rank<'_> {
         guarded(|| self.copies.await_receivers((from, to), self.comm.messages())).map_err(|f| f.at(declared.span))?;
 
         let start = Instant::now();
+        guarded(|| self.copies.allocate(to)).map_err(|f| f.at(declared.span))?;
         let _range = nvtx::range(&name);
         guarded(|| {
             self.copies.reallocate((from, to), version, self.comm.messages())?;

@@ -183,7 +183,9 @@ impl<'a> WeightCopies<'a> {
 
     /// Any loaded copy of a model in the model's own dtype that is sharded like `mesh`. Valid before training begins.
     pub(super) fn sharded_like(&self, model: ModelId, mesh: &Mesh) -> Option<&Model> {
-        let copies = self.setup.program.copies.iter().zip(&self.local);
+        let program = &self.setup.program;
+        let loaded = (0..).map(CopyId).zip(&self.local).filter(|(id, _)| !program.transient.contains(id));
+        let copies = loaded.map(|(id, local)| (program.copy(id), local));
         let of_model = copies
             .filter(|(copy, _)| copy.model == model && (!copy.exact || trained_lora(self.setup, model).is_some()));
         let mut alike = of_model.filter(|(copy, _)| copy.mesh.shards_like(mesh));
@@ -235,6 +237,22 @@ impl<'a> WeightCopies<'a> {
             local.model.after_step();
             local.interim = None;
         }
+        Ok(())
+    }
+
+    /// Gives this rank's shard of a transient copy its memory. Other copies have theirs already.
+    pub fn allocate(&mut self, id: CopyId) -> Result<()> {
+        if self.setup.program.transient.contains(&id) && self.local[id.0 as usize].is_some() {
+            // The gradients are zeros until the next update, so the copy can have their memory.
+            self.free_gradients();
+            self.get_mut(id)?.model.allocate_weights()?;
+        }
+        Ok(())
+    }
+
+    /// Frees the weights of a transient copy.
+    pub fn release(&mut self, id: CopyId) -> Result<()> {
+        self.get_mut(id)?.model.release_weights();
         Ok(())
     }
 

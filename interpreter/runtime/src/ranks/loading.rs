@@ -11,7 +11,6 @@ use std::sync::Arc;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_graph::{self as graph, Base, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
-use rlhf_plan::layout::Offload;
 use rlhf_plan::program::CopyId;
 use rlhf_plan::shared_base;
 
@@ -98,7 +97,13 @@ impl WeightCopies<'_> {
     /// Loads all copies, with `restore` if the run resumes. All ranks take part.
     pub fn load_models(&mut self, restore: Option<Restore>, messages: &mut Messages) -> Result<()> {
         let graph = self.setup.graph;
-        let mut ids: Vec<CopyId> = (0..self.setup.program.copies.len() as u32).map(CopyId).collect();
+        let program = &self.setup.program;
+        for id in &program.transient {
+            self.create_released(*id)?;
+        }
+
+        let mut ids: Vec<CopyId> = (0..program.copies.len() as u32).map(CopyId).collect();
+        ids.retain(|id| !program.transient.contains(id));
         // A frozen model is declared after its origin, whose weights it may take. Borrowers come after lenders.
         ids.sort_by_key(|id| {
             let model = self.setup.program.copy(*id).model;
@@ -138,9 +143,7 @@ impl WeightCopies<'_> {
                 // replaced.
                 base => self.load(id, &part, base)?.with_groups(&part.groups),
             };
-            if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
-                routing.balance = weight;
-            }
+            set_balance(&mut model, declared);
 
             let is_used_by = |kind: &dyn Fn(&NodeKind) -> bool| {
                 let uses = self.setup.program.copy_of.iter().filter(|(_, used)| **used == id);
@@ -164,7 +167,7 @@ impl WeightCopies<'_> {
             }
 
             self.put(id, local);
-            if copy.mesh.layout.offload == Some(Offload::Host) {
+            if program.is_offloaded(id) {
                 // The next model may need its memory.
                 self.offload(id)?;
             }
@@ -182,6 +185,20 @@ impl WeightCopies<'_> {
                 self.put(id, local);
             }
         }
+        Ok(())
+    }
+
+    /// Creates this rank's shard of a transient copy, if it has one. Its first reallocation gives it weights.
+    fn create_released(&mut self, id: CopyId) -> Result<()> {
+        let Some(part) = self.part(id) else { return Ok(()) };
+        let model_id = self.setup.program.copy(id).model;
+        let declared = self.setup.graph.model(model_id);
+
+        let model = Model::blank(&self.setup.model_shape(model_id), self.dtype(id), part);
+        let mut model = model.map_err(|fault| fault.at(declared.span))?;
+        model.release_weights();
+        set_balance(&mut model, declared);
+        self.put(id, LocalCopy { model, optimizer: None, average: None, interim: None });
         Ok(())
     }
 
@@ -405,4 +422,11 @@ fn merge_loss_warning(checkpoint: &str, lost: f64, base: Base) -> Fault {
 /// Whether another model is the frozen copy of this one.
 fn is_origin(graph: &Graph, index: usize) -> bool {
     graph.models.iter().any(|model| matches!(model.kind, ModelKind::Frozen(origin) if origin.0 as usize == index))
+}
+
+/// Gives an MoE the weight of the load-balancing loss that its declaration asks for.
+fn set_balance(model: &mut Model, declared: &graph::Model) {
+    if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
+        routing.balance = weight;
+    }
 }

@@ -30,6 +30,7 @@ pub(super) fn of_instruction(setup: &Setup, instruction: Instruction, scope: Sco
         }
         Instruction::Offload(copy) => of_copy("offload", copy),
         Instruction::Reload(copy) => of_copy("reload", copy),
+        Instruction::Release(copy) => of_copy("release", copy),
     };
     if scope == Scope::Step { span } else { between(format!("eval {}", span.name)) }
 }

@@ -97,12 +97,14 @@ impl Writer<'_> {
             Instruction::Reallocate { from, to } => {
                 let size = self.size(self.programs[0].copy(to).model);
                 let size = size.map_or(String::new(), |n| format!(" ({})", number::bytes(n)));
+                let condition = if self.programs[0].transient.contains(&to) { "" } else { ", if it has changed" };
                 let from = self.copy(from);
                 let to = self.sharding(to);
-                format!("reallocate  {from} to {to}, if it has changed{size}")
+                format!("reallocate  {from} to {to}{condition}{size}")
             }
             Instruction::Offload(copy) => format!("offload     {}", self.copy(copy)),
             Instruction::Reload(copy) => format!("reload      {}", self.copy(copy)),
+            Instruction::Release(copy) => format!("release     {}", self.copy(copy)),
         }
     }
 

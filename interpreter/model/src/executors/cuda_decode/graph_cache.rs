@@ -1,8 +1,8 @@
 //! Keeps a model's CUDA graphs between generation calls, so that a step is captured once per run.
 //!
-//! A graph holds addresses. Its tables and buffers keep theirs, and training and resharding update the weights in place. If
-//! the weights have moved anyway, as after offloading, the graphs are captured anew. The KV cache is too large to keep while the
-//! model trains, so the kernels look its address up in a table.
+//! A graph holds addresses. Its tables and buffers keep theirs, and training updates the weights in place. If the weights
+//! have moved, as they may after offloading or after a resharded copy was released, the graphs are captured anew. The KV cache is
+//! too large to keep while the model trains, so the kernels look its address up in a table.
 
 use rlhf_kernels::attention::gpu::{CacheContents, KvTensors};
 use rlhf_kernels::rotary::Rotary;

@@ -95,6 +95,8 @@ struct PlacedCopy {
     role: Role,
     /// Whether the copy lags behind training, because it serves calls that sample with `stale:` ([`Call::late`]).
     is_stale: bool,
+    /// Whether it has memory only from its reallocation to its last reader.
+    is_transient: bool,
     /// The index of the call that trains it, or else of its first reader.
     owner: usize,
 }
@@ -224,10 +226,18 @@ impl Calls<'_> {
     fn placed_calls<'a>(&'a self, meshes: &'a [Mesh], evals: &'a [Mesh], logits: LogitsExchange) -> PlacedCalls<'a> {
         let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
-        let copies = self.copies(&calls);
+        let mut copies = self.copies(&calls);
+        for copy in copies.iter_mut().filter(|copy| copy.role == Role::Read && !copy.is_stale) {
+            copy.is_transient =
+                self.has_transient_copies(copy.model) && !self.is_prefetched(copy.model, &copy.mesh, meshes);
+            if copy.is_transient {
+                copy.mesh.layout.offload = None;
+            }
+        }
         let weights = copies.iter().map(|copy| self.weights(copy)).collect();
         let decodings = calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout, logits)).collect();
-        let reshardings = self.reshardings(&calls, meshes);
+        let is_loaded = |call: &Call, mesh: &Mesh| !copies.iter().any(|c| c.is_transient && c.serves(call, mesh));
+        let reshardings = self.reshardings(&calls, meshes, &is_loaded);
         PlacedCalls { calls, decodings, copies, weights, reshardings, logits }
     }
 
@@ -290,6 +300,7 @@ impl Calls<'_> {
                 continue;
             };
             let copy = copies.iter().position(|c| c.serves(call, mesh));
+            let reads_transient = copy.is_some_and(|c| copies[c].is_transient);
             let passes = workload.rescoring(call.node, call.longest).unwrap_or(call.longest);
             let mut need = CallMemory {
                 passes,
@@ -298,7 +309,8 @@ impl Calls<'_> {
                 activations: memory::activation_bytes(workload, model, passes, &mesh.layout, self.width(call))
                     .saturating_add(self.distribution_bytes(call, &mesh.layout)),
                 reloaded: self.reloaded(placed, index),
-                frees_gradients: false,
+                transient: self.transient_bytes(placed, index),
+                frees_gradients: reads_transient && !device.is_host() && !self.follows_update(index),
             };
             if let Some((copy, mesh)) = copy.map(|c| &copies[c]).zip(effective.get_mut(index)) {
                 let is_charged = copy.owner == index || call.trains();
@@ -336,7 +348,11 @@ impl Calls<'_> {
             }
 
             for (_, sync) in reshardings.syncs.iter().filter(|(reader, _)| *reader == call.node) {
-                needs.extend(ranges.iter().filter_map(|range| need.of_sync(sync, &range.devices, self.costs.cluster)));
+                // A GPU frees its gradients before it allocates a transient copy.
+                let frees_gradients = reads_transient && !device.is_host();
+                let target = CallMemory { frees_gradients, devices: need.devices.clone(), ..need };
+                let of_range = |range: &RangeMemory| target.of_sync(sync, &range.devices, self.costs.cluster);
+                needs.extend(ranges.iter().filter_map(of_range));
             }
             needs.push(need);
         }
@@ -374,10 +390,29 @@ impl Calls<'_> {
         first_ranks.map(on_rank).max_by_key(Memory::total).unwrap_or_default()
     }
 
+    /// Bytes of the transient copies that are alive on the fullest device of a call.
+    fn transient_bytes(&self, placed: &PlacedCalls, index: usize) -> u64 {
+        let mesh = placed.calls[index].1;
+        let alive = placed.copies.iter().zip(&placed.weights).filter(|(copy, _)| {
+            let reads = |call: &Call, mesh: &Mesh| copy.serves(call, mesh);
+            copy.is_transient && copy.mesh.intersects(mesh) && self.is_alive(&placed.calls, index, reads)
+        });
+
+        let on_rank = |rank: usize| {
+            let held = alive.clone().filter(|(_, memory)| memory.devices.contains(&rank));
+            held.map(|(_, memory)| memory.transient).fold(0, u64::saturating_add)
+        };
+        alive.clone().map(|(copy, _)| on_rank(copy.mesh.first.max(mesh.first))).max().unwrap_or(0)
+    }
+
     /// Bytes that the fullest device has left for the activations of a call.
     fn headroom(&self, ranges: &[RangeMemory], need: &CallMemory) -> u64 {
         let usable = ((1.0 - GPU_RESERVE) * self.costs.cluster.device.memory as f64) as u64;
-        let resident = ranges.iter().map(|range| range.memory.total().saturating_add(range.overhead)).max();
+        let held = |range: &RangeMemory| {
+            let transient = if need.devices.contains(&range.devices.start) { need.transient } else { 0 };
+            range.memory.total().saturating_add(range.overhead).saturating_add(transient)
+        };
+        let resident = ranges.iter().map(held).max();
         usable.saturating_sub(resident.unwrap_or(0)).saturating_sub(need.reloaded.total())
     }
 
@@ -387,7 +422,7 @@ impl Calls<'_> {
         let memory = cluster.device.memory as f64;
         let free = |range: &RangeMemory| {
             let resident = range.memory.total() - need.freed(&range.memory);
-            let other_bytes = [need.reloaded.total(), decoding.buffers, range.overhead];
+            let other_bytes = [need.reloaded.total(), need.transient, decoding.buffers, range.overhead];
             memory - resident as f64 - other_bytes.iter().map(|bytes| *bytes as f64).sum::<f64>()
         };
 
@@ -423,6 +458,7 @@ impl Calls<'_> {
     /// Divides a copy's memory into the resident and the offloaded part.
     fn weights(&self, copy: &PlacedCopy) -> CopyMemory {
         let mut memory = self.static_memory(copy.model, &copy.mesh, copy.role);
+        let transient = if copy.is_transient { std::mem::take(&mut memory.weights) } else { 0 };
         let is_host = self.costs.cluster.device.is_host();
         let mut offloaded = Memory::default();
         let offload = if is_host { None } else { copy.mesh.layout.offload };
@@ -439,6 +475,7 @@ impl Calls<'_> {
         CopyMemory {
             devices: copy.mesh.ranks(),
             memory,
+            transient,
             offloaded,
             reloaded: match offload {
                 Some(Offload::Host) => offloaded,
@@ -480,7 +517,14 @@ impl Calls<'_> {
                     let offload = known.mesh.layout.offload.or(mesh.layout.offload);
                     known.mesh.layout.offload = offload;
                 }
-                None => copies.push(PlacedCopy { model, mesh: **mesh, role, is_stale: call.late, owner }),
+                None => copies.push(PlacedCopy {
+                    model,
+                    mesh: **mesh,
+                    role,
+                    is_stale: call.late,
+                    is_transient: false,
+                    owner,
+                }),
             }
         }
 
@@ -559,6 +603,8 @@ struct CallNeeds {
 struct CopyMemory {
     devices: Range<usize>,
     memory: Memory,
+    /// Bytes of the weights of a transient copy, which are not in `memory`.
+    transient: u64,
     offloaded: Memory,
     /// The offloaded part that returns for a call. An optimizer that is offloaded alone stays on the host.
     reloaded: Memory,
@@ -572,6 +618,8 @@ struct CallMemory {
     activations: u64,
     /// Offloaded state that is reloaded for the call.
     reloaded: Memory,
+    /// Bytes of the transient copies that are alive during the call.
+    transient: u64,
     /// The passes that the call runs.
     passes: Work,
     /// Whether gradient buffers are released during the call. They are zeros between updates.
@@ -582,14 +630,29 @@ impl CallMemory {
     /// The memory of the weight sync for this call on a range of devices; `None` if they have no buffers for it.
     fn of_sync(&self, sync: &Resharding, devices: &Range<usize>, cluster: &Cluster) -> Option<CallMemory> {
         let buffers = sync.buffers(devices.start, cluster);
+        let is_target = self.devices.contains(&devices.start);
         (buffers > 0).then(|| CallMemory {
             call: self.call,
             passes: self.passes,
             devices: devices.clone(),
             activations: buffers,
-            reloaded: if self.devices.contains(&devices.start) { self.reloaded } else { Memory::default() },
-            frees_gradients: false,
+            reloaded: if is_target { self.reloaded } else { Memory::default() },
+            transient: if is_target { self.transient } else { 0 },
+            frees_gradients: is_target && self.frees_gradients,
         })
+    }
+
+    /// The memory of a device during the call, given what is `resident` there. Freed gradients make room for the activations,
+    /// and then for the transient copies.
+    fn on_top_of(&self, resident: &Memory) -> Memory {
+        let freed = self.freed(resident);
+        Memory {
+            weights: resident.weights.saturating_add(self.reloaded.weights).saturating_add(self.transient),
+            gradients: resident.gradients - freed.saturating_sub(self.activations).min(self.transient),
+            optimizer: resident.optimizer.saturating_add(self.reloaded.optimizer),
+            activations: self.activations.saturating_sub(freed),
+            adapters: resident.adapters.saturating_add(self.reloaded.adapters),
+        }
     }
 
     /// Bytes of the `resident` memory that are free during the call.
@@ -626,21 +689,19 @@ impl RangeMemory {
     fn add_largest(&mut self, needs: &[CallMemory]) {
         let on_devices = needs.iter().filter(|need| need.devices.contains(&self.devices.start));
         let held = |is_kind: fn(Work) -> bool| {
-            let reloaded = on_devices.clone().filter(|need| is_kind(need.passes)).map(|need| need.reloaded.total());
+            let reloaded = on_devices
+                .clone()
+                .filter(|need| is_kind(need.passes))
+                .map(|need| need.reloaded.total().saturating_add(need.transient));
             self.memory.total().saturating_add(reloaded.max().unwrap_or(0))
         };
         self.held_in_training = held(|work| matches!(work, Work::Train(..)));
         self.held_in_scoring = held(|work| matches!(work, Work::Score(..)));
 
-        let extra_bytes = on_devices.map(|need| (need, need.activations.saturating_sub(need.freed(&self.memory))));
-        if let Some((need, activations)) =
-            extra_bytes.max_by_key(|(need, activations)| activations.saturating_add(need.reloaded.total()))
-        {
-            self.memory.weights += need.reloaded.weights;
-            self.memory.optimizer += need.reloaded.optimizer;
-            self.memory.adapters += need.reloaded.adapters;
-            self.memory.activations = activations;
-            self.largest = Some(need.call);
+        let peaks = on_devices.map(|need| (need.call, need.on_top_of(&self.memory)));
+        if let Some((call, memory)) = peaks.max_by_key(|(_, memory)| memory.total()) {
+            self.memory = memory;
+            self.largest = Some(call);
         }
     }
 }

@@ -44,18 +44,26 @@ impl Calls<'_> {
         Resharding { from: holders(from), to: holders(to), parameters: adapters::parameters(shape, lora), width: F32 }
     }
 
-    /// The reshardings for `calls`, which include those of evaluations. `meshes` are those of the step.
-    pub(super) fn reshardings(&self, calls: &[(&Call, &Mesh)], meshes: &[Mesh]) -> Reshardings {
+    /// The reshardings for `calls`, which include those of evaluations. `meshes` are those of the step. `is_loaded` says whether
+    /// a call's copy gets weights at the start, which a transient one does not.
+    pub(super) fn reshardings(
+        &self,
+        calls: &[(&Call, &Mesh)],
+        meshes: &[Mesh],
+        is_loaded: &dyn Fn(&Call, &Mesh) -> bool,
+    ) -> Reshardings {
         let graph = self.costs.workload.graph;
-        let uses = calls.iter().filter_map(|(call, mesh)| Some((call.node, call.model?, *mesh)));
+        let uses = calls.iter().filter_map(|(call, mesh)| Some((call.node, call.model?, *mesh, is_loaded(call, mesh))));
+        let uses = Vec::from_iter(uses);
 
         let mut reshardings = Reshardings::default();
-        for (node, model, mesh) in uses.clone() {
+        for &(node, model, mesh, is_loaded) in &uses {
             let differs = |source: &Mesh| !source.shards_like(mesh);
             // A model and its frozen copies share a checkpoint. It is loaded on the first mesh of the first of these
             // models, and resharded from there.
-            let relatives = uses.clone().filter(|(_, other, _)| std::ptr::eq(graph.head(*other), graph.head(model)));
-            let first = relatives.min_by_key(|(_, other, _)| *other).map(|(.., first)| *first);
+            let loaded = uses.iter().filter(|(.., is_other_loaded)| is_loaded && *is_other_loaded);
+            let relatives = loaded.filter(|(_, other, ..)| std::ptr::eq(graph.head(*other), graph.head(model)));
+            let first = relatives.min_by_key(|(_, other, ..)| *other).map(|(_, _, first, _)| **first);
             reshardings.loads.extend(first.filter(differs).map(|first| (first, *mesh)));
 
             if let Some(source) = self.source(model, meshes).filter(differs) {

@@ -80,10 +80,21 @@ fn rehearse_names_missing_extra_and_misplaced_instructions() {
 #[test]
 fn rehearse_detects_outdated_weights() {
     let sums = program("sums", SUMS);
-    let fault = broken(&sums, |programs| {
+    let without_moves = |programs: &mut [RankProgram]| {
         for program in programs {
-            let moves = |i: &Instruction| matches!(i, Instruction::Reallocate { .. });
-            program.step.retain(|i| !moves(i));
+            program.step.retain(|i| !matches!(i, Instruction::Reallocate { .. }));
+        }
+    };
+    let fault = broken(&sums, |programs| without_moves(programs));
+    assert_eq!(fault.diagnostic.message, "rank 0 reaches `roll` with `policy` released");
+
+    // A copy that stays has outdated weights instead.
+    let fault = broken(&sums, |programs| {
+        without_moves(programs);
+        for program in programs {
+            program.transient.clear();
+            program.step.retain(|i| !matches!(i, Instruction::Release(_)));
+            program.evals.iter_mut().for_each(|list| list.retain(|i| !matches!(i, Instruction::Release(_))));
         }
     });
     assert_eq!(fault.diagnostic.message, "`roll` reads `policy` as it was after 0 changes, and needs it after 1");

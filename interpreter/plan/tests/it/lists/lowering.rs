@@ -58,9 +58,9 @@ fn weight_copies_are_shared_by_calls_with_the_same_sharding() {
     let steps = sums.steps(&mixed);
     assert_eq!(
         steps[0].join(", "),
-        "sums, policy d2t1p1 -> d1t2p1, roll, anchor back, ref, ref > 1, anchor away, r, adv, train policy"
+        "sums, policy d2t1p1 -> d1t2p1, roll, policy freed, anchor back, ref, ref > 1, anchor away, r, adv, train policy"
     );
-    assert_eq!(steps[1].join(", "), "sums, policy d2t1p1 -> d1t2p1, roll, r, adv, ref < 0, train policy");
+    assert_eq!(steps[1].join(", "), "sums, policy d2t1p1 -> d1t2p1, roll, policy freed, r, adv, ref < 0, train policy");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn ema_update_runs_on_its_own_mesh_towards_master_weights() {
 
     let (apart, first, second) = plan("gpus(1, 2)");
     assert!(first.ends_with("train policy, policy d2t1p1 -> d1t1p1"), "{first}");
-    assert!(second.ends_with("train policy, policy d2t1p1 -> d1t1p1, next anchor"), "{second}");
+    assert!(second.ends_with("train policy, policy d2t1p1 -> d1t1p1, next anchor, policy freed"), "{second}");
     let exact: Vec<bool> = apart.copies.iter().map(|c| c.exact).collect();
     assert_eq!(exact, [false, false, true]);
 }

@@ -99,6 +99,7 @@ impl Compiled {
             }
             Instruction::Offload(id) => format!("{} away", model(*id)),
             Instruction::Reload(id) => format!("{} back", model(*id)),
+            Instruction::Release(id) => format!("{} freed", model(*id)),
         };
         list.iter().map(word).collect()
     }
