@@ -61,6 +61,9 @@ pub struct Report {
     /// The tokens of the step's model calls, by call. Absent in evaluations.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub tokens: IndexMap<String, CallTokens>,
+    /// The arithmetic of the step's `sampling`, `scoring` and `training`. Absent in evaluations.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub flops: IndexMap<String, Flops>,
     /// The rewards that training reads, by `generate` call. Absent in evaluations.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub rewards: IndexMap<String, RewardSpread>,
@@ -87,6 +90,38 @@ pub struct CallTokens {
     pub batch: u64,
     /// The tokens that went through the model. Recomputed activations do not count again.
     pub computed: u64,
+}
+
+/// The arithmetic of some model calls over all ranks, and its speed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Flops {
+    /// The number of FLOPs.
+    pub total: f64,
+    /// The seconds of those calls, summed over their ranks.
+    pub rank_seconds: f64,
+    /// FLOP/s of one rank.
+    pub per_second: f64,
+    /// That speed as a share of the device's peak in the model's dtype; absent if the peak is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share_of_peak: Option<f64>,
+}
+
+impl Flops {
+    /// `peak` is a rank's FLOP/s at best.
+    pub fn new(total: f64, rank_seconds: f64, peak: Option<f64>) -> Flops {
+        let per_second = total / rank_seconds;
+        Flops { total, rank_seconds, per_second, share_of_peak: peak.map(|peak| per_second / peak) }
+    }
+
+    /// The figures of both together.
+    pub fn merged(self, other: Flops) -> Flops {
+        let rank_seconds = self.rank_seconds + other.rank_seconds;
+        let shares = self.share_of_peak.zip(other.share_of_peak);
+        Flops {
+            share_of_peak: shares.map(|(a, b)| (a * self.rank_seconds + b * other.rank_seconds) / rank_seconds),
+            ..Flops::new(self.total + other.total, rank_seconds, None)
+        }
+    }
 }
 
 /// A line of `metrics.jsonl`.

@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 
+use rlhf_checkpoint::Config;
 use rlhf_plan::counts::Counts;
+use rlhf_plan::flops::PassSizes;
 
 /// The contents of what a rank sends.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,6 +24,7 @@ pub struct PayloadScope(Payload);
 
 thread_local! {
     static COUNTS: Cell<Counts> = Cell::default();
+    static PASS_SIZES: Cell<PassSizes> = Cell::default();
     static PAYLOAD: Cell<Payload> = Cell::default();
 }
 
@@ -51,9 +54,29 @@ pub fn forward_pass(tokens: usize) -> PayloadScope {
     sending(Payload::Activations)
 }
 
-/// Counts tokens that go through the layers.
-pub fn computed(tokens: usize) {
-    add(|counts| counts.computed_tokens += tokens as u64);
+/// The sizes of all forward passes so far.
+pub fn pass_sizes() -> PassSizes {
+    PASS_SIZES.get()
+}
+
+/// Counts tokens that go through the layers of a model, given their positions.
+pub fn computed(config: &Config, positions: impl Iterator<Item = usize>) {
+    let window = config.windows.iter().flatten().max().copied().unwrap_or(0);
+    let before = PASS_SIZES.get();
+    let mut sizes = before;
+    for position in positions {
+        sizes.tokens += 1;
+        sizes.keys += position as u64 + 1;
+        sizes.windowed_keys += window.min(position + 1) as u64;
+    }
+    PASS_SIZES.set(sizes);
+    add(|counts| counts.computed_tokens += sizes.tokens - before.tokens);
+}
+
+/// Counts rows of logits.
+pub fn logits(rows: usize) {
+    let sizes = PASS_SIZES.get();
+    PASS_SIZES.set(PassSizes { logit_rows: sizes.logit_rows + rows as u64, ..sizes });
 }
 
 /// Counts bytes that were sent in the current scope.

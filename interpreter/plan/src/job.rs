@@ -17,6 +17,7 @@ use rlhf_graph::{Dtype, Graph, Rounding};
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::machine::Measurement;
+use crate::flops::PeakFlops;
 use crate::kv_cache::CacheBudget;
 use crate::logits::LogitsExchange;
 use crate::memory_sizes::ReducedSizes;
@@ -25,7 +26,7 @@ use crate::placement::Placement;
 
 // The parts of the protocol that hold nothing of a plan.
 pub use rlhf_formats::device::DeviceType;
-pub use rlhf_formats::metrics::{FAILED, MetricsLine, Report, STANDARD_ERROR, failing_reward, is_shown};
+pub use rlhf_formats::metrics::{FAILED, Flops, MetricsLine, Report, STANDARD_ERROR, failing_reward, is_shown};
 pub use rlhf_formats::requests::{ChatJob, EvalJob, ExportJob, ProfileJob, RankArgs};
 pub use rlhf_formats::run_files::*;
 
@@ -141,6 +142,9 @@ pub struct Job {
     /// The origin of `placement`, on GPUs. Runs that were stored without it never searched unasked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan_origin: Option<PlanOrigin>,
+    /// The peak of a rank's device, where that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peak_flops: Option<PeakFlops>,
 }
 
 /// The variable that makes NCCL send data through the host, instead of directly between GPUs.

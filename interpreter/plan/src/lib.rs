@@ -6,6 +6,7 @@ mod copies;
 pub mod counts;
 pub mod coupling;
 pub mod estimate;
+pub mod flops;
 pub mod inheritance;
 mod iteration_overlap;
 pub mod job;

@@ -41,6 +41,7 @@ pub fn report_page(run: &Run) -> String {
         first_row(&run.first_row),
         memory(run),
         timing(run),
+        crate::speed::section(&run.steps),
         tokens::section(&run.steps),
         run.forecast.as_ref().map_or_else(String::new, document::place),
         document::graph(&run.graph),

@@ -242,6 +242,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         counted: vec![],
         pass_tokens: rlhf_plan::job::pass_tokens(),
         plan_origin: None,
+        peak_flops: None,
         recompute_above: None,
         ceilings: Default::default(),
         reduced_sizes: None,

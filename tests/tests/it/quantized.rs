@@ -29,7 +29,7 @@ step over sums[B: 2], iterations: 2 {{
 fn metrics(scene: &Scene, run: &str) -> Vec<Value> {
     let mut lines = scene.metrics(run, "step");
     for line in lines.iter_mut().filter_map(Value::as_object_mut) {
-        line.retain(|key, _| !key.contains("seconds") && key != "moved_bytes");
+        line.retain(|key, _| !key.contains("seconds") && key != "flops" && key != "moved_bytes");
     }
     lines
 }

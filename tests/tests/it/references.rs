@@ -71,6 +71,11 @@ fn slow_hpt_has_the_losses_and_updates_of_pytorch() {
 }
 
 #[test]
+fn slow_reported_flops_are_those_that_pytorch_counts() {
+    assert_runs_agree("flop_counts.py");
+}
+
+#[test]
 fn chat_server_notices_a_client_that_left_during_its_answer() {
     assert_succeeds(python().args(["-B", "tests/agents/late_hang_up.py"]));
 }

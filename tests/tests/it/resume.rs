@@ -40,7 +40,7 @@ fn metrics_from(scene: &Scene, run: &str, from: u64) -> Vec<Value> {
     lines.retain(|line| line["iteration"].as_u64() >= Some(from));
     for line in &mut lines {
         let line = line.as_object_mut().expect("a line is an object");
-        line.retain(|key, _| !key.contains("seconds") && key != "moved_bytes");
+        line.retain(|key, _| !key.contains("seconds") && key != "flops" && key != "moved_bytes");
         // An interrupted iteration keeps its responses, so they are not sampled again.
         if let Some(tokens) = line.get_mut("tokens").and_then(|tokens| tokens.as_object_mut()) {
             tokens.remove("roll");

@@ -70,7 +70,7 @@ fn metrics_without_timings(scene: &Scene, run: &str) -> Vec<Value> {
     let mut lines = scene.lines(&format!("{run}/metrics.jsonl"));
     for line in &mut lines {
         let line = line.as_object_mut().expect("a line is an object");
-        line.retain(|key, _| !key.contains("seconds"));
+        line.retain(|key, _| !key.contains("seconds") && key != "flops");
     }
     lines
 }

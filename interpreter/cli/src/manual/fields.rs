@@ -40,6 +40,7 @@ fn manual_documents_every_metrics_field() {
     let report = Report {
         sources: [("aime".into(), Default::default())].into(),
         tokens: [("roll".into(), Default::default())].into(),
+        flops: [("sampling".into(), Default::default())].into(),
         rewards: [("roll".into(), spread)].into(),
         scorers: [("score".into(), spread)].into(),
         iteration: 1,

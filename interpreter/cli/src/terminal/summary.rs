@@ -64,6 +64,8 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     rows.extend(shares_without_score(&run.steps, "iteration"));
     rows.extend(shares_without_score(&run.evals, "evaluation"));
     rows.extend(evaluations.held_out.example_lines());
+    let per_rank = if run.ranks > 1 { ", per rank" } else { "" };
+    rows.extend(rlhf_reports::speed_line(&run.steps[run.resumed_steps..]).map(|line| ("speed", line + per_rank)));
 
     let last = run.steps.last().map_or(0, |r| r.iteration);
     for path in &run.checkpoints {

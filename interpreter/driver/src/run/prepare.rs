@@ -12,6 +12,7 @@ use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
 use rlhf_plan::estimate::search::{is_rule_of_thumb, searched_source};
+use rlhf_plan::flops::PeakFlops;
 use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, Keep, PLAN, PROGRAM, PlanOrigin, RANKS, RESUME};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
@@ -53,6 +54,7 @@ struct Resolved<'a> {
     checkpoints: &'a [PathBuf],
     keep: Keep,
     plan_origin: Option<PlanOrigin>,
+    peak_flops: Option<PeakFlops>,
 }
 
 /// Resolves the models and the data, checks that they fit, and writes everything that the ranks need.
@@ -80,7 +82,10 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
 
     let (launcher, gpu_line) = reporter.blame_gpus(find_launcher(request, &validated, &placed))?;
     let checkpoints = checkpoints.map_or_else(|| models::checkpoints(graph, &program.folder, stored, reporter), Ok)?;
-    let mut resolved = Resolved { graph: local_graph, checkpoints: &checkpoints, keep, plan_origin: placed.origin };
+    let cluster = placing::cluster(request, &validated)?;
+    let peak_flops = cluster.device.peak_flops().filter(|_| !placed.gpus.is_empty());
+    let mut resolved =
+        Resolved { graph: local_graph, checkpoints: &checkpoints, keep, plan_origin: placed.origin, peak_flops };
 
     let local = local_ranks(request, &validated)?;
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
@@ -89,7 +94,6 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     reporter.warn_once(warnings);
     reporter.warn_once(idle_devices(&validated, &local));
 
-    let cluster = placing::cluster(request, &validated)?;
     let (sizing, forecast, forecast_inputs) = sizing::choose(options, &validated, &placed, &shapes, &cluster, &local);
     host_memory::check(&validated, &forecast, &cluster.device, local.here(), sizing.threads)?;
     if sizing.has_lowered_ceilings {
@@ -264,6 +268,7 @@ fn assemble_job(
         only_rank: options.only_rank,
         keep: resolved.keep,
         plan_origin: resolved.plan_origin,
+        peak_flops: resolved.peak_flops,
         trackers: trackers::chosen(&options.track, stored),
         template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
         templates: models::templates(graph, &program.folder)?,

@@ -42,7 +42,7 @@ impl<'m> CpuBackend<'m> {
 
     fn forward(&mut self, tokens: &[u32], places: &[TokenSlot], images: &ImageRows) -> Result<()> {
         crate::fault::heartbeat();
-        crate::counts::computed(tokens.len());
+        crate::counts::computed(&self.model.config, places.iter().map(|place| place.position));
         self.executor.forward(tokens, places, images)
     }
 

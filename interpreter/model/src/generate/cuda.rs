@@ -257,7 +257,8 @@ impl Backend for CudaBackend<'_> {
 
     fn step(&mut self, step: &DecodeStep, mut selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("decode round");
-        crate::counts::computed(step.tokens.len() * step.repeats);
+        let positions = step.places.iter().flat_map(|place| place.position..place.position + step.repeats);
+        crate::counts::computed(&self.model.config, positions);
         self.layout.advance(&mut self.slots.pages, &Growth::of_steps(&step.places, step.repeats));
         self.allocate()?;
         begin_states(&mut self.states, &step.places);

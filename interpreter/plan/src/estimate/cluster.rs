@@ -7,6 +7,7 @@ use rlhf_graph::Dtype;
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::profile::Profile;
+use crate::flops::PeakFlops;
 use crate::layout::MAX_DEVICES;
 
 /// Identical machines, each with the same number of devices.
@@ -76,15 +77,6 @@ pub struct ReportedGpus {
     pub assumptions: String,
     /// Whether the peak is that of every card, and no guess.
     pub is_peak_known: bool,
-}
-
-/// The peak FLOP/s of a device's dense matmuls.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct PeakFlops {
-    /// In bf16.
-    pub bf16: f64,
-    /// In f32, without tensor cores.
-    pub f32: f64,
 }
 
 fn half() -> f64 {

@@ -97,7 +97,7 @@ pub(crate) fn calls(graph: &Graph) -> impl Iterator<Item = (NodeId, &NodeKind)> 
 }
 
 /// The model that a call reads or changes; `None` for a reward.
-pub(crate) fn model(kind: &NodeKind) -> Option<ModelId> {
+pub fn model(kind: &NodeKind) -> Option<ModelId> {
     match kind {
         NodeKind::Generate { model, .. } => Some(*model),
         NodeKind::Forward(forward) => Some(forward.model),

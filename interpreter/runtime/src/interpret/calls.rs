@@ -32,15 +32,15 @@ impl Rank<'_> {
 
         let _range = nvtx::range(&format!("call {}", node.name));
         guarded(|| {
-            let earlier_tokens = counts::total().computed_tokens;
+            let earlier_passes = counts::pass_sizes();
             self.dispatch(id, node, frame)?;
-            self.tokens.add(self.setup, id, counts::total().computed_tokens - earlier_tokens, frame)?;
             self.compare_collectives(id, node)?;
             if is_local {
                 device::settle(self.setup.device)?
             } else {
                 self.comm.synchronize()?
             }
+            self.tokens.add(self.setup, id, counts::pass_sizes() - earlier_passes, start.elapsed(), frame)?;
             self.trainer.changes.end_call();
             tch::no_grad(|| frame.env.settle(&job.graph))
         })

@@ -13,7 +13,7 @@ use std::time::Instant;
 use indexmap::IndexMap;
 use rlhf_comm::Combine;
 use rlhf_plan::counts::CallTokens;
-use rlhf_plan::job::Event;
+use rlhf_plan::job::{Event, Flops};
 use tch::Tensor;
 
 use super::Rank;
@@ -46,6 +46,7 @@ pub struct Totals {
     /// Bytes of weights that they have moved.
     moved_bytes: u64,
     tokens: IndexMap<String, CallTokens>,
+    flops: IndexMap<String, Flops>,
 }
 
 /// The most recently started iteration. `open` must not be empty.
@@ -101,8 +102,15 @@ impl Rank<'_> {
     fn apply_tally(&mut self, sum: &Tensor) -> Result<Totals> {
         let [moved_bytes, model_requests, state_requests] = [0, 1, 2].map(|i| sum.int64_value(&[i]));
         self.saver.agreed([model_requests > 0, state_requests > 0]);
-        let tokens = self.tokens.named(self.setup.graph, &Vec::<i64>::try_from(sum)?[3..]);
-        Ok(Totals { moved_bytes: moved_bytes as u64, tokens })
+
+        let sums = &Vec::<i64>::try_from(sum)?[3..];
+        // Only rank 0 reports, and fake peers compute nothing.
+        let has_flops = self.setup.rank == 0 && self.setup.job.only_rank.is_none();
+        Ok(Totals {
+            moved_bytes: moved_bytes as u64,
+            tokens: self.tokens.tokens(self.setup.graph, sums),
+            flops: if has_flops { self.tokens.flops(self.setup, sums) } else { IndexMap::new() },
+        })
     }
 
     fn other_ranks(&self) -> Vec<usize> {
@@ -166,6 +174,7 @@ impl Rank<'_> {
         report.seconds.extend(frame.seconds);
         report.moved_bytes = totals.moved_bytes;
         report.tokens = totals.tokens;
+        report.flops = totals.flops;
         report.total_seconds = (next.map_or_else(Instant::now, |next| next.start) - ended.start).as_secs_f64();
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.read(&mut report);

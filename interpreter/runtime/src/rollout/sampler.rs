@@ -93,6 +93,7 @@ impl Sampler for LocalSampler<'_> {
             sampled.warnings.push(warning.help("the results stay right; the ranks' logs have the error"));
         }
         counts::add(|counts| counts.tokens += sampled.generated.logp.len() as u64);
+        counts::logits(sampled.generated.logp.len());
         Ok(sampled)
     }
 }

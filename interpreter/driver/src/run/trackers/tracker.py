@@ -217,6 +217,9 @@ def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
         values = line["metrics"] | {f"seconds/{call}": x for call, x in line["seconds"].items()}
         for name in ("total_seconds", "sampled_tokens", "answer_tokens", "gpu_memory", "gpu_utilisation"):
             values[f"run/{name}"] = line.get(name)
+        for kind, flops in line.get("flops", {}).items():
+            values[f"run/{kind}_flops_per_second"] = flops["per_second"]
+            values[f"run/{kind}_share_of_peak"] = flops.get("share_of_peak")
     for source, metrics in line.get("sources", {}).items():
         values |= {f"{line['kind']}_by_source/{key_part(source)}/{name}": x for name, x in metrics.items()}
     return {name: x for name, x in values.items() if x is not None}

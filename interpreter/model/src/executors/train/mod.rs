@@ -133,7 +133,10 @@ impl TrainExecutor {
 
     /// Plans a pass whose sequences may have begun earlier. `recent` is [`PassTokens::recent`] of all packed tokens.
     pub(super) fn continuing(model: &Model, packed: &Packed, recent: &[Vec<u32>]) -> TrainExecutor {
-        crate::counts::computed(packed.positions.len());
+        crate::counts::computed(&model.config, packed.positions.iter().map(|position| *position as usize));
+        if model.config.head == crate::HeadKind::Language {
+            crate::counts::logits(packed.distinct.numel());
+        }
         let tp = TensorParallel::new(&model.groups, packed.len());
         let device = model.device();
         let context = packed.shard.as_ref().map(|shard| &shard.tokens);
