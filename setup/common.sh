@@ -66,7 +66,7 @@ cargo_with_progress() { # arguments…
 
 # Names every missing prerequisite with the command that installs it, then stops.
 require() { # cargo | cxx | python …
-    local need missing=0
+    local need compiler missing=0
     # rustup puts cargo here; a shell started before the installation does not look there.
     case ":$PATH:" in *":$HOME/.cargo/bin:"*) ;; *) PATH="$PATH:$HOME/.cargo/bin" ;; esac
     for need in "$@"; do
@@ -76,10 +76,15 @@ require() { # cargo | cxx | python …
                 say "missing: cargo (Rust 1.89 or newer)"
                 say "  curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh" ;;
             cxx)
-                command -v "${CXX:-c++}" >/dev/null && continue
-                command -v g++ >/dev/null || command -v clang++ >/dev/null && continue
-                say "missing: a C++ compiler"
-                say "  $(installs g++ gcc-c++ 'xcode-select --install')" ;;
+                if ! compiler="$(command -v "${CXX:-c++}" || command -v g++ || command -v clang++)"; then
+                    say "missing: a C++ compiler"
+                    say "  $(installs g++ gcc-c++ 'xcode-select --install')"
+                elif is_old_gcc "$compiler"; then
+                    say "missing: GCC 9 or newer; libtorch's headers refuse $compiler"
+                    say "  load a newer one, as with \`module load gcc\`, or name it: export CXX=/path/to/g++"
+                else
+                    continue
+                fi ;;
             python)
                 find_python && continue
                 say "missing: Python 3.11 to 3.14 with venv; the pinned packages have no wheels for others"
@@ -88,6 +93,12 @@ require() { # cargo | cxx | python …
         missing=1
     done
     [ $missing = 0 ] || exit 1
+}
+
+# Clang defines the macro of GCC too.
+is_old_gcc() { # compiler
+    local condition='#if defined(__GNUC__) && !defined(__clang__) && __GNUC__ < 9'
+    [[ "$(printf '%s\n' "$condition" is_old '#endif' | "$1" -E -x c++ - 2>/dev/null)" = *is_old* ]]
 }
 
 installs() { # apt packages, dnf packages, command on macOS
@@ -99,6 +110,11 @@ installs() { # apt packages, dnf packages, command on macOS
 }
 
 is_supported_python='(3, 11) <= sys.version_info < (3, 15)'
+can_download_libtorch="
+import importlib.util, sys
+has_pip = importlib.util.find_spec('pip') is not None
+sys.exit(sys.version_info < (3, 10) or ($is_supported_python and not has_pip))
+"
 
 installs_python() {
     # Debian's `python3` is the only version that many of its releases have.
@@ -149,8 +165,8 @@ ensure_libtorch() {
     elif find_python; then
         # The whole set has the build for CUDA 13. A job that needs another gets it in rlhf's cache.
         if [ "$(libtorch_build)" = cu130 ]; then ensure_packages whole; else ensure_packages small; fi
-    elif python3 -c "import sys; sys.exit(sys.version_info < (3, 10) or $is_supported_python)" 2>/dev/null; then
-        # This version has no wheels for .venv, but can download libtorch and run rewards.
+    elif python3 -c "$can_download_libtorch" 2>/dev/null; then
+        # This Python cannot make .venv: its version has no wheels, or it lacks ensurepip, as on Colab and Kaggle.
         python=python3
     else
         require python

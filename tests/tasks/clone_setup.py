@@ -85,6 +85,18 @@ class Libtorch(unittest.TestCase):
             self.assertEqual(refusal.returncode, 1)
             self.assertRegex(refusal.stderr, r"Python 3\.11 to 3\.14.*\n.*3\.1[23]")
 
+    def test_python_without_ensurepip_gets_it_in_the_cache(self):
+        self.have_only_python("(3, 12); sys.modules['ensurepip'] = None")
+        self.assert_finds_libtorch_in(".cache/rlhf")
+
+    def test_gcc_before_9_is_named_before_the_build(self):
+        for major, is_refused in [(8, True), (9, False)]:
+            compiler = self.clone / f"g++-{major}"
+            compiler.write_text(f'#!/bin/sh\nexec c++ -U__clang__ -U__GNUC__ -D__GNUC__={major} "$@"\n')
+            compiler.chmod(0o755)
+            process = self.call(f"LIBTORCH=; CXX={compiler} require cxx")
+            self.assertEqual(("GCC 9 or newer" in process.stderr, process.returncode), (is_refused, int(is_refused)))
+
     def test_python_that_is_too_old_is_refused(self):
         self.have_only_python((3, 9))
         refusal = self.call("ensure_libtorch")
