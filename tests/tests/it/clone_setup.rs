@@ -1,4 +1,4 @@
-//! The set-up of `./rlhf` and `./test`.
+//! The set-up of `./rlhf` and `./test`, and the audit of what they install.
 
 use std::process::Command;
 
@@ -9,4 +9,9 @@ use crate::references::assert_succeeds;
 #[test]
 fn clone_setup_finds_libtorch_with_any_recent_python_and_under_constraints() {
     assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("tests/tasks/clone_setup.py"));
+}
+
+#[test]
+fn slow_audit_passes_only_the_recorded_advisories() {
+    assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("tests/tasks/audit_exceptions.py"));
 }
