@@ -1,5 +1,5 @@
 name: Set up
-description: Installs Python and micromamba, and restores the caches. The repository's scripts install the rest.
+description: Installs Python, micromamba and Rust, and restores the caches. The repository's scripts install the rest.
 runs:
   using: composite
   steps:
@@ -9,6 +9,13 @@ runs:
     - uses: mamba-org/setup-micromamba@v2
       with:
         micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
+    # Clippy's warnings are errors, and each release of Rust adds some. A clone follows `stable`, as rust-toolchain.toml says.
+    - shell: bash
+      env:
+        VERSION: 1.95.0
+      run: |
+        rustup toolchain install "$VERSION" --profile minimal --component clippy,rustfmt
+        echo "RUSTUP_TOOLCHAIN=$VERSION" >>"$GITHUB_ENV"
     - uses: Swatinem/rust-cache@v2
     - uses: actions/cache@v4
       with:
