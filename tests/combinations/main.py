@@ -15,6 +15,7 @@ from cases import Case, draw_case, simplifications
 from failure import Cancelled, Failure, Property, Refused
 from features import SAVINGS, SEVERAL_GPUS
 from fixed_seeds import FIXED_SEEDS, uncovered
+from plans import moves_weights
 from processes import cancelled
 from runs import INTERRUPTED_CODE, CaseRuns
 
@@ -37,6 +38,8 @@ def main() -> int:
         signal.signal(ending, lambda *_: cancelled.set())
 
     seeds = options.seeds + (FIXED_SEEDS if options.fixed else [])
+    if options.moving_weights:
+        seeds = [seed for seed in seeds if moves_weights(case_of(seed, options).plan)]
     counts: Counter[str] = Counter()
     with ThreadPoolExecutor(options.jobs) as pool:
         try:
@@ -64,6 +67,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--fixed", action="store_true", help="run the fixed seeds, which cover every feature")
     parser.add_argument("--several-gpus", action="store_true", help="draw only runs on two to four stand-in GPUs")
     parser.add_argument("--savings", action="store_true", help="compare runs that save work with runs that save none")
+    parser.add_argument("--moving-weights", action="store_true", help="run only the seeds that reshard the policy")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="seeds that run at a time")
     parser.add_argument("--shrink", action="store_true", help="print the smallest program that fails in the same way")
     parser.add_argument("--into", type=Path, metavar="DIR", help="keep the files and runs of each seed in DIR/SEED")
@@ -90,11 +94,15 @@ def seed_range(text: str) -> range:
     return range(int(first), int(end) if dots else int(first) + 1)
 
 
+def case_of(seed: int, options: argparse.Namespace) -> Case:
+    return draw_case(seed, SEVERAL_GPUS if options.several_gpus else SAVINGS if options.savings else None)
+
+
 def run_seed(seed: int, options: argparse.Namespace) -> Result | None:
     """None if the test run was cancelled first."""
     if cancelled.is_set():
         return None
-    case = draw_case(seed, SEVERAL_GPUS if options.several_gpus else SAVINGS if options.savings else None)
+    case = case_of(seed, options)
     folder = options.into and options.into.absolute() / str(seed)
     try:
         result = run_case(case, options.rlhf, folder)

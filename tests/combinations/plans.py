@@ -97,6 +97,12 @@ def draw_plan(seed: int, features: Features) -> Plan:
     return plan
 
 
+def moves_weights(plan: Plan) -> bool:
+    """Whether a plan gives sampling other ranks or degrees than training."""
+    meshes = [plan[call] for call in ("roll", "train policy") if call in plan]
+    return len({(mesh.first_rank, *(mesh.settings.get(name, 1) for name in DEGREES)) for mesh in meshes}) > 1
+
+
 def overlapping_ranks(seed: int, features: Features) -> dict[str, range]:
     """The ranks of the calls that the feature `overlap` keeps apart."""
     if "overlap" not in features:
