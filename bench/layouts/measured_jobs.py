@@ -63,6 +63,8 @@ def character_tokenizer() -> Tokenizer:
 # The weights exceed a CPU's caches, so that decoding a few responses is bound by memory bandwidth, as on a GPU.
 POLICY = Shape(hidden=768, inner=2048, heads=12, kv_heads=12, layers=8, std=0.02)
 GRPO = Job("grpo", 8, 64, POLICY)
+# ReaL's first setting has four models of one size. The spare bytes lift the memory limit.
+PPO = Job("ppo", 8, 32, replace(POLICY, layers=2), replace(POLICY, layers=2), spare_bytes=4_000_000_000)
 LARGE_CRITIC = Job("ppo", 8, 32, replace(POLICY, layers=2), replace(POLICY, layers=4))
 
 SMOKE = Job("grpo", 8, 2, Shape(), spare_bytes=500_000_000)

@@ -4,6 +4,7 @@ import hashlib
 import json
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -13,7 +14,7 @@ from statistics import median
 
 from bench.common.measuring import Json, Results, Spread, expect, print_table
 
-from .baseline_plans import Plan, candidates, place
+from .baseline_plans import Plan, candidates, place, separate, zero_3
 from .cpu_cluster import CpuCluster
 from .measured_jobs import Job
 from .meshes import Mesh
@@ -33,6 +34,8 @@ NO_MOVES = "best without moves"
 SINGLE = "best single layout"
 MOVES = "best with moves"
 CONTROL = "searched again (control)"
+# The layouts of other systems. They are timed even if they exceed the memory limit.
+SYSTEMS = {"ZeRO-3 for everything": zero_3, "one rank samples, one trains": separate}
 CLASSES: dict[str, Callable[[Plan], bool]] = {
     NO_MOVES: lambda plan: not plan.moves_weights,
     SINGLE: lambda plan: plan.is_single_layout,
@@ -80,13 +83,14 @@ class Experiment:
         self.bench = bench
         self.job = job
         self.settings = {"job": repr(job), "cluster": str(bench.cluster), "build": bench.build}
-        self.folder = bench.folder / job.algorithm
+        self.folder = Path(tempfile.mkdtemp(prefix=job.algorithm, dir=bench.folder))
         job.write(self.folder)
 
     def limit_memory(self) -> int:
         """Profiles the ranks, and gives the planner their limit in bytes: unsharded state would leave no room for a pass."""
         cluster = self.bench.cluster
-        profile = self.bench.results.get("profile", self.settings, lambda: cluster.profile(self.folder, self.job.words))
+        name = f"profile of {self.job.algorithm}"
+        profile = self.bench.results.get(name, self.settings, lambda: cluster.profile(self.folder, self.job.words))
         (self.folder / "profile.json").write_text(json.dumps(profile))
 
         weights = (self.folder / "policy" / "model.safetensors").stat().st_size
@@ -94,9 +98,9 @@ class Experiment:
         (self.folder / "cluster.toml").write_text(f'profile = "profile.json"\nmemory_gb = {limit / 1e9}\n')
         return limit
 
-    def forecast(self, plan: Plan | None = None) -> Json:
+    def forecast(self, plan: Plan | None = None, on: str = "cluster.toml") -> Json:
         """The forecast of a plan, or of the searched one. A given plan that does not fit (P201) takes `inf` seconds."""
-        command = [str(self.bench.cluster.rlhf), "plan", *self.job.words, "--on=cluster.toml", "--json"]
+        command = [str(self.bench.cluster.rlhf), "plan", *self.job.words, f"--on={on}", "--json"]
         if plan:
             (self.folder / "plan.rlhf").write_text(plan.source)
             command.append("--plan=plan.rlhf")
@@ -125,17 +129,22 @@ def print_plans(bench: Bench, job: Job) -> None:
     limit = experiment.limit_memory()
     searched = experiment.forecast()
 
-    trials = {}
-    for plan in candidates(lambda plan: experiment.forecast(plan)["seconds"]):
-        forecast = experiment.forecast(plan)
-        trials[plan] = Timing(forecast, [experiment.run("trial", forecast["place"], iterations=2)])
+    def trial(forecast: Json) -> Timing:
+        return Timing(forecast, [experiment.run("trial", forecast["place"], iterations=2)])
+
+    has_critic = job.critic is not None
+    plans = candidates(lambda plan: experiment.forecast(plan)["seconds"], has_critic=has_critic)
+    trials = {plan: trial(experiment.forecast(plan)) for plan in plans}
     print_trials(list(trials.values()), limit)
 
     # The winners are timed anew, since a minimum of noisy trials is too low.
     winners = {name: fastest(name, trials, limit).forecast for name in CLASSES}
+    for name, variants in SYSTEMS.items():
+        tried = [trial(experiment.forecast(plan, on="profile.json")) for plan in variants(has_critic=has_critic)]
+        winners[name] = min(tried, key=lambda timing: (max(timing.peak_bytes) > limit, timing.seconds.middle)).forecast
     timings = time_in_turn(experiment, {SEARCHED: searched} | winners | {CONTROL: searched})
     print(f"\n{job}, with {limit / 1e6:,.0f} MB per rank; median and range of {bench.launches} launches")
-    print_timings(timings)
+    print_timings(timings, limit)
     check_comparable(timings, limit)
 
 
@@ -177,21 +186,24 @@ def call_cell(trial: Timing, call: str) -> str:
     return f"{layout(span)} {measured} ({span['end'] - span['start']:.2f})"
 
 
-def print_timings(timings: dict[str, Timing]) -> None:
+def print_timings(timings: dict[str, Timing], limit: int) -> None:
     searched = timings[SEARCHED].seconds.middle
+    names = {span["name"] for span in timings[SEARCHED].forecast["spans"]}
+    calls = [call for call in (*CALLS, "s", "old", "train critic") if call in names]
     rows = [
         [
             name,
-            ", ".join(layout(timing.span(call)) for call in CALLS),
+            ", ".join(layout(timing.span(call)) for call in calls),
             f"{timing.seconds:.2f}",
             f"{timing.seconds.middle / searched:.2f}",
             f"{timing.forecast['seconds']:.2f}",
             f"{timing.runs[0]['moved_bytes'] / 1e6:.0f}",
-            " and ".join(f"{peak / 1e6:,.0f}" for peak in timing.peak_bytes),
+            " and ".join(f"{peak / 1e6:,.0f}" for peak in timing.peak_bytes)
+            + (", over the limit" if max(timing.peak_bytes) > limit else ""),
         ]
         for name, timing in timings.items()
     ]
-    heading = ["plan", "sampling, reference, training", "measured, s", "÷ searched", "forecast, s", "moved, MB"]
+    heading = ["plan", ", ".join(calls), "measured, s", "÷ searched", "forecast, s", "moved, MB"]
     print_table([[*heading, "peaks, MB"], *rows])
 
     faster, slower = sorted([searched, timings[CONTROL].seconds.middle])
@@ -215,7 +227,9 @@ def check_comparable(timings: dict[str, Timing], limit: int) -> None:
     if difference > ROUNDING or changed > CHANGED_RESPONSES:
         sys.exit("the runs differ by more than rounding, so the figures would not be comparable")
 
-    if too_large := [name for name, timing in timings.items() if max(timing.peak_bytes) > limit]:
+    if too_large := [
+        name for name, timing in timings.items() if name not in SYSTEMS and max(timing.peak_bytes) > limit
+    ]:
         sys.exit(f"over the limit of {limit / 1e6:,.0f} MB: {', '.join(too_large)}")
 
 

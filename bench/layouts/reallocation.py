@@ -1,8 +1,9 @@
 """Measures what a layout per call gains on CPU ranks, forecasts it for GPUs, and counts the bytes that a reallocation moves.
 
-`measured` times GRPO on two ranks, each on its own core, under a memory limit that makes them shard training. The searched plan,
-the best plans with and without moves, the best single layout and a control are launched in turn. It fails if one of them exceeds the
-limit, or if they differ in their metrics. `overlap` times PPO with and without a barrier between iterations. Both need Linux and an
+`measured` times two jobs on two ranks, each on its own core: GRPO under a memory limit that makes the ranks shard training, and PPO
+with four models. The searched plan, the best plans with and without moves, the best single layout, the layouts of DeepSpeed-Chat and
+OpenRLHF, and a control are launched in turn. It fails if they differ in their metrics, or if any but those two layouts exceeds the
+limit. `overlap` times PPO with and without a barrier between iterations. Both need Linux and an
 idle machine, and use a release build unless `RLHF` names an executable.
 `ppo` and `grpo` print the seconds per iteration that `rlhf plan` forecasts for its searched plan, and the seconds of other plans
 divided by those. No GPU is used. A baseline gets the fastest of its variants that leaves as much memory free as the search does.
@@ -32,7 +33,7 @@ from bench.common.measuring import RESULTS_HELP, ROOT, Json, Results, print_tabl
 from bench.distributed.scaling import write_inputs
 
 from .cpu_cluster import cpu_cluster
-from .measured_jobs import GRPO, LARGE_CRITIC, SMOKE, SMOKE_LARGE_CRITIC
+from .measured_jobs import GRPO, LARGE_CRITIC, PPO, SMOKE, SMOKE_LARGE_CRITIC
 from .measured_plans import Bench, forecast_peak, print_overlap, print_plans
 from .meshes import Mesh
 
@@ -175,11 +176,12 @@ def print_timed_parts(workspace: Workspace, options: argparse.Namespace) -> None
     with cpu_cluster(workspace.rlhf, options.share) as ranks:
         print(f"{build}; {ranks}")
         results = Results(options.results or (workspace.folder / "results" if options.smoke else None))
-        launches = 1 if options.smoke else 3
+        launches = 1 if options.smoke else 5
         bench = Bench(ranks, build, workspace.folder, results, launches, timed_iterations=1 if options.smoke else 2)
 
         if "measured" in options.only:
-            print_plans(bench, SMOKE if options.smoke else GRPO)
+            for job in [SMOKE] if options.smoke else [GRPO, PPO]:
+                print_plans(bench, job)
         if "overlap" in options.only:
             print_overlap(bench, SMOKE_LARGE_CRITIC if options.smoke else LARGE_CRITIC)
 
