@@ -42,12 +42,17 @@ class CpuCluster:
         return dict(json.loads((folder / "profile.json").read_text()))
 
     def run(self, folder: Path, words: Sequence[str], iterations: int, variables: Sequence[str] = ()) -> Json:
-        """Times iterations from one report to the next, which leaves out loading and the first iteration."""
+        """Times iterations from one report to the next, which leaves out loading and the first iteration.
+
+        One more iteration runs at the end, and is not timed. Where iterations overlap, every report but the last comes late, so the
+        last interval is too short.
+        """
         out = Path(tempfile.mkdtemp(dir=folder))
-        flags = [f"--iterations={iterations}", f"--out={out}", "--no-save", "--json", "--quiet"]
+        flags = [f"--iterations={iterations + 1}", f"--out={out}", "--no-save", "--json", "--quiet"]
         with self.launch(folder, ["run", *words, *flags], variables) as lines:
             events = map(json.loads, lines)
             reports = [event | {"at": time.perf_counter()} for event in events if event["event"] == "iteration"]
+        reports.pop()
 
         counts = [json.loads((out / "ranks" / f"{rank}.counts.json").read_text()) for rank in range(RANKS)]
         return {
@@ -56,7 +61,7 @@ class CpuCluster:
             "moved_bytes": reports[-1].get("moved_bytes", 0),
             "peak_bytes": [rank["peak_memory"] for rank in counts],
             "metrics": [report["metrics"] for report in reports],
-            "responses": sampled_responses(out),
+            "responses": sampled_responses(out)[:-1],
         }
 
     @contextmanager

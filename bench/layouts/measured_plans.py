@@ -238,15 +238,14 @@ def print_overlap(bench: Bench, job: Job) -> None:
     experiment = Experiment(bench, job)
     ranks = {"roll": 0, "s": 0, "ref": 0, "train policy": 0, "old": 1, "train critic": 1}
     source = place("apart", (Mesh(first=rank).line(call) for call, rank in ranks.items()))
-    # The last iteration has no successor to overlap, so it is not timed.
-    iterations = bench.timed_iterations + 2
+    iterations = bench.timed_iterations + 1
 
     pairs = []
     for launch in range(1, bench.launches + 1):
         barrier = experiment.run(f"barrier {launch}", source, iterations, "RLHF_OVERLAP=off")
         overlapping = experiment.run(f"overlap {launch}", source, iterations)
         expect("metrics with overlap", overlapping["metrics"], barrier["metrics"])
-        pairs.append([median(run["seconds"][:-1]) for run in (barrier, overlapping)])
+        pairs.append([median(run["seconds"]) for run in (barrier, overlapping)])
 
     before, after = map(Spread.of, zip(*pairs, strict=True))
     cells = [f"{figure:.2f}" for figure in (before, after, before / after)]
