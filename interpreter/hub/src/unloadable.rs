@@ -16,6 +16,7 @@ pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     // error without the path, so that it can name the hub id instead.
     if super::is_id(checkpoint, Path::new("."))
         && files::is_snapshot(dir)
+        && !json.is_null()
         && let Err(without_path) = Config::from_json(&json)
     {
         error = without_path.context(&format!("`{checkpoint}`"));
@@ -48,7 +49,12 @@ fn load_error(dir: &Path) -> Option<(Error, Value)> {
     if json.as_ref().is_some_and(|json| !is_named(json)) {
         return None;
     }
-    Some((Config::load(dir).err()?, json.unwrap_or_default()))
+    let mut error = Config::load(dir).err()?;
+    let path = dir.join(files::CONFIG);
+    if json.is_none() && files::cached_blob(&path).is_some() {
+        error.help = Some(files::replacement_advice(&path));
+    }
+    Some((error, json.unwrap_or_default()))
 }
 
 /// Suggests a reward declaration for a sequence classifier, with its positive label or else its last.

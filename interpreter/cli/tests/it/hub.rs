@@ -623,6 +623,22 @@ fn damaged_weights_in_the_cache_are_named_with_the_way_to_replace_them() {
 }
 
 #[test]
+fn damaged_config_or_tokenizer_in_the_cache_is_named_with_the_way_to_replace_it() {
+    for file in ["config.json", "tokenizer.json"] {
+        let scene = Scene::scripted();
+        let hub = with_model(&scene);
+        assert_eq!(run(&scene, &hub, "first").code, 0);
+        let blob = scene.path(&format!("hub/models--org--small/snapshots/{COMMIT}/{file}")).canonicalize().unwrap();
+        std::fs::write(&blob, "{\"cut").unwrap();
+
+        let output = printed(&run(&scene, &hub, "second")).replace(['│', ' ', '\n'], "");
+        assert!(output.contains(&format!("delete{}", blob.display())), "{output}");
+        std::fs::remove_file(blob).unwrap();
+        assert_eq!(run(&scene, &hub, "third").code, 0);
+    }
+}
+
+#[test]
 fn etag_cannot_name_a_file_outside_the_cache() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);

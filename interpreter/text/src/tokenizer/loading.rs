@@ -12,7 +12,7 @@ use tokenizers::pre_tokenizers::metaspace::{Metaspace, PrependScheme};
 use tokenizers::processors::template::TemplateProcessing;
 use tokenizers::{AddedToken, NormalizerWrapper, Tokenizer};
 
-use super::{object, read_text};
+use super::{malformed, object, read_text};
 
 /// A checkpoint's tokenizer with its configuration and named special tokens.
 pub(super) struct TokenizerFiles {
@@ -81,8 +81,7 @@ fn read_tokenizer_json(dir: &Path) -> Result<Tokenizer> {
     };
 
     // `Tokenizer::from_file` is generic, and would compile the whole deserializer again in this crate.
-    let mut tokenizer: Tokenizer =
-        text.parse().map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
+    let mut tokenizer: Tokenizer = text.parse().map_err(|e| malformed(&path, &format!("cannot be read: {e}")))?;
     // A prompt is never truncated or padded, whatever the file says.
     tokenizer.with_padding(None);
     tokenizer.with_truncation(None).map_err(|e| failure(e.to_string()))?;

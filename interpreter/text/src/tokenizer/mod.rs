@@ -20,6 +20,7 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rlhf_base::{Result, failure};
+use rlhf_checkpoint::files;
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_image::{ImageLayout, reference};
 use serde_json::{Map, Value as Json};
@@ -305,6 +306,13 @@ impl Tokenizer {
     }
 }
 
+/// The error for a file that does not parse. One in the hub's cache has probably been damaged.
+fn malformed(path: &Path, problem: &str) -> Box<Diagnostic> {
+    let mut error = failure(format!("`{}` {problem}", path.display()));
+    error.help = files::cached_blob(path).map(|_| files::replacement_advice(path));
+    error
+}
+
 /// The text of a file; `None` if it is missing.
 fn read_text(path: &Path) -> Result<Option<String>> {
     let text = path.is_file().then(|| std::fs::read_to_string(path));
@@ -314,7 +322,7 @@ fn read_text(path: &Path) -> Result<Option<String>> {
 /// Reads a JSON object from a file; empty if the file is missing.
 fn object(path: &Path) -> Result<Map<String, Json>> {
     serde_json::from_str(read_text(path)?.as_deref().unwrap_or("{}"))
-        .map_err(|e| failure(format!("`{}` is not a JSON object: {e}", path.display())))
+        .map_err(|e| malformed(path, &format!("is not a JSON object: {e}")))
 }
 
 /// The EOS ids in a checkpoint's config files.
