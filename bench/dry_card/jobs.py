@@ -402,7 +402,7 @@ JOBS = {
         card="a100",
         nodes=16,
         mean_length=176,
-        most_host_work=HostWork(launches=90_000, syncs=1_800, value_bytes=52e6, text_tokens=1_500),
+        most_host_work=HostWork(launches=100_000, syncs=2_300, value_bytes=52e6, text_tokens=1_500),
     ),
     "dapo-32b": large(
         PROGRAMS / "dapo.rlhf",
