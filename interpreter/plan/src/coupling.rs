@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, RolloutId, Train, Unary};
+use rlhf_graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary};
 
 /// The extent of a coupling, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,6 +151,10 @@ impl<'g> Analysis<'g> {
             Op::Len(_) | Op::Index(_) => {
                 // Lengths are constants, unless a selection below depends on live values, which widens the coupling.
                 expr.args.iter().for_each(|arg| _ = self.dependence(*arg));
+                return None;
+            }
+            // No output of a model is none, so counting them gives a length too.
+            Op::Reduce { op: Reduce::Count, .. } if matches!(self.graph.expr(expr.args[0]).op, Op::Value(_)) => {
                 return None;
             }
             Op::Value(value) => {

@@ -7,7 +7,7 @@
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{AxisId, AxisSize, Binary, ExprRef, Op, Reduce, Unary};
+use crate::graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Op, Reduce, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
@@ -16,7 +16,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Some(rows) = train.forwards.first().map(|f| graph.rollout(f.rollout).rows) else {
             continue;
         };
-        let live = analysis.live(train, false);
+        // A value without a gradient, such as a count or a comparison, is a constant for the backward pass.
+        let live = graph.depends_on(&Analysis::live_values(train), Expr::differentiable_args);
         let is_live = |e: &ExprRef| live[e.0 as usize];
 
         // For each expression: whether it contains a live value that is reduced over the rows.
@@ -27,17 +28,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let reduced_args: Vec<bool> = expr.args.iter().map(|a| row_reduced[a.0 as usize]).collect();
             let reduces_live_rows = over_rows && is_live(&expr.args[0]);
             let contains_row_reduction = reduces_live_rows || reduced_args.contains(&true);
-            if expr.op == Op::Stop || !contains_row_reduction {
+            if !is_live(&e) || !contains_row_reduction {
                 continue;
             }
             row_reduced[e.0 as usize] = true;
 
             let is_linear = match &expr.op {
-                Op::Reduce { op, .. } => op.properties().is_linear || *op == Reduce::Count,
+                Op::Reduce { op, .. } => op.properties().is_linear,
                 Op::Unary(Unary::Neg) | Op::Binary(Binary::Add | Binary::Sub) => true,
                 Op::Binary(Binary::Mul) => !(is_live(&expr.args[0]) && is_live(&expr.args[1])),
                 Op::Binary(Binary::Div) => !is_live(&expr.args[1]),
-                Op::Select => !is_live(&expr.args[0]),
+                Op::Select => true,
                 _ => false,
             };
             // In `x - mean(x, B)` every row needs the mean of all rows, although the subtraction is linear.
