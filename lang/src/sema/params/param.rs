@@ -118,6 +118,12 @@ impl Sema<'_> {
         matches!(self.modules.item(name, self.modules.module_of(expr.span)), Some(Def::Param(_) | Def::Setting))
     }
 
+    /// Whether an expression is the shared setting `steps`, and not a param that the program declares by itself.
+    pub(crate) fn names_steps_setting(&self, expr: &ast::Expr) -> bool {
+        let ExprKind::Name(name) = &expr.kind else { return false };
+        name == "steps" && matches!(self.modules.item(name, self.modules.module_of(expr.span)), Some(Def::Setting))
+    }
+
     /// The value of a param: the override `given`, or else the default.
     fn param(&mut self, declared: &ast::Param, given: Option<&str>) -> Option<Const> {
         let domain = self.domain(&declared.ty)?;

@@ -105,6 +105,19 @@ impl Sema<'_> {
             _ => [iterations_arg, epochs_arg],
         };
         let schedule = match length {
+            // The setting `steps` is 0 on a user's own rows, which leaves the length to the setting `epochs`.
+            [Some(n), None] if self.names_steps_setting(n) && self.is_switched_off(n) => {
+                let epochs = self.setting_value("epochs").and_then(|epochs| epochs.number());
+                epochs.map(|epochs| Schedule::Epochs(epochs as usize))
+            }
+            [Some(n), None] if self.is_switched_off(n) => self.fail(
+                Diagnostic::error(
+                    Code::BadOption,
+                    n.span,
+                    "`iterations:` is 0, and `step` has no `epochs:` to set its length",
+                )
+                .help("give it a value above 0, or add `epochs: 1`, which applies while `iterations:` is 0"),
+            ),
             [Some(n), None] => {
                 self.integer(n, &mut Env::of_program(), "iterations", (1, MAX_ROWS)).map(Schedule::Iterations)
             }
