@@ -147,7 +147,11 @@ impl Service {
 
     /// POSTs `body` and parses the reply, which must be shorter than `max_bytes` bytes.
     pub fn ask(&self, body: &Json, max_bytes: u64) -> Result<Json, Failure> {
-        self.parse(&self.send_with_timeout(Some(body), max_bytes)?)
+        let reply = self.parse(&self.send_with_timeout(Some(body), max_bytes)?)?;
+        match reported_error(&reply) {
+            Some(error) => Err(self.failure(status_in(error), error.to_string().as_bytes())),
+            None => Ok(reply),
+        }
     }
 
     /// GETs the URL and parses the reply; an empty one is null.
@@ -284,12 +288,16 @@ impl Service {
         let mut text = vec![];
         // The status suffices if the body is lost.
         let _ = response.into_reader().take(MAX_ERROR_BYTES).read_to_end(&mut text);
+        Failure { retry_after: retry_after.unwrap_or_default(), ..self.failure(status, &text) }
+    }
 
-        let object: Json = serde_json::from_slice(&text).unwrap_or_default();
+    /// Classifies an error by its HTTP status and the `text` of its body.
+    fn failure(&self, status: u16, text: &[u8]) -> Failure {
+        let object: Json = serde_json::from_slice(text).unwrap_or_default();
         let message = ["/error/message", "/message", "/detail", "/error_message", "/error"]
             .iter()
             .find_map(|at| object.pointer(at)?.as_str());
-        let text = String::from_utf8_lossy(&text);
+        let text = String::from_utf8_lossy(text);
         let quote = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
 
         // OpenAI reports an account without credit as 429.
@@ -302,7 +310,6 @@ impl Service {
                 408 | 500.. => Cause::Transient,
                 _ => Cause::Refused,
             },
-            retry_after: retry_after.unwrap_or_default(),
             ..self.bad_reply(&format!("status {status}: {quote}"))
         }
     }
@@ -310,6 +317,32 @@ impl Service {
     fn timeout_error(&self) -> Failure {
         Failure::new(Cause::Transient, format!("{} did not answer in time", self.shown()))
     }
+}
+
+/// The part of a reply with a successful status that has an `error` in place of a result. A gateway such as OpenRouter sends
+/// the status before its provider has answered, and reports a failure in the body or in the first choice.
+fn reported_error(reply: &Json) -> Option<&Json> {
+    let has_error =
+        |part: &Json| part["error"].is_object() || part["error"].as_str().is_some_and(|text| !text.is_empty());
+    // The result of every supported API is a list.
+    let has_result = reply.as_object()?.values().any(|field| field.as_array().is_some_and(|items| !items.is_empty()));
+    Some(if has_result { &reply["choices"][0] } else { reply }).filter(|part| has_error(part))
+}
+
+/// The HTTP status that the body of an error stands for. An error that does not say is taken for a server error.
+fn status_in(body: &Json) -> u16 {
+    let status = |field: &Json| match field.as_str() {
+        Some("rate_limit_exceeded" | "rate_limit_error") => Some(429),
+        Some("overloaded_error") => Some(529),
+        Some("invalid_api_key" | "authentication_error") => Some(401),
+        Some("model_not_found" | "not_found_error") => Some(404),
+        Some("invalid_request_error") => Some(400),
+        Some(text) => text.parse().ok(),
+        None => u16::try_from(field.as_u64()?).ok(),
+    };
+    let fields = ["/error/code", "/error/status", "/error/type", "/code", "/status"];
+    let mut statuses = fields.iter().filter_map(|at| status(body.pointer(at)?));
+    statuses.find(|status| (400..600).contains(status)).unwrap_or(500)
 }
 
 /// The value of a `Retry-After` header: seconds or a date.

@@ -167,6 +167,31 @@ fn judge_retries_rate_limits_and_uses_the_fallback_value_for_a_failing_prompt() 
 }
 
 #[test]
+fn error_within_status_200_counts_as_the_status_that_it_names() {
+    let troubles = [
+        json!({ "error": { "code": 429, "message": "slow down" } }),
+        json!({ "error": { "type": "overloaded_error" }, "choices": [] }),
+        json!({ "choices": [{ "error": { "code": "502" }, "message": { "content": "" }, "finish_reason": "error" }] }),
+    ];
+    for trouble in troubles {
+        for is_judge in [true, false] {
+            let count = AtomicUsize::new(0);
+            let trouble = trouble.clone();
+            let url = serve(move |request| match count.fetch_add(1, SeqCst) {
+                0..=1 => Reply::Json(trouble.clone()),
+                _ if is_judge => completion("Score: 8"),
+                _ => Reply::Json(
+                    json!({ "error": "", "scores": vec![8; request.json().as_array().map_or(0, Vec::len)] }),
+                ),
+            });
+            let options = ", workers: 1, timeout: 5, otherwise: 0";
+            let source = if is_judge { grade(&url, options) } else { format!(r#"http("{url}"{options})"#) };
+            assert_eq!(first_iteration(&source, &[("KEY", SECRET)]), [8.0, 0.0], "{source}");
+        }
+    }
+}
+
+#[test]
 fn rejected_judge_key_stops_the_run_despite_a_fallback_value() {
     let scene = Scene::new();
     let url = serve(|_| Reply::Raw(401, "", String::new()));
