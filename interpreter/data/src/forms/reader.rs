@@ -18,7 +18,7 @@ use super::table::{
 use super::{EARLIER_MESSAGES, column};
 use crate::conversation::{self, CellError, parse_text};
 use crate::headers::{is_declared, is_same_name};
-use crate::reading::{FormError, Reading, is_blank};
+use crate::reading::{AbsentCell, FormError, Reading, is_blank};
 use crate::{advice, coerce, describe};
 
 type Result<T> = std::result::Result<T, FormError>;
@@ -236,7 +236,7 @@ impl<'r> FormReader<'r> {
     }
 
     /// Splits two texts into their common prompt, the chosen response and the rejected one.
-    fn split_texts(&self, chosen: &str, rejected: &str) -> Option<[Json; 3]> {
+    fn split_texts(&mut self, chosen: &str, rejected: &str) -> Option<[Json; 3]> {
         if self.declared(self.prompt).is_some() {
             return None;
         }
@@ -250,6 +250,8 @@ impl<'r> FormReader<'r> {
             return None;
         }
 
+        let is_null = self.row.contains_key(&self.prompt.source);
+        self.reading.absent_prompt = Some(if is_null { AbsentCell::Null } else { AbsentCell::Missing });
         let end = super::word_boundary::last_before([chosen, rejected], common.len());
         Some([&chosen[..end], &chosen[end..], &rejected[end..]].map(|text| text_message(PLAIN_TEXT, text.into())))
     }

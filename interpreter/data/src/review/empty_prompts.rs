@@ -8,7 +8,8 @@ use rlhf_text::PLAIN_TEXT;
 use serde_json::Value as Json;
 
 use super::{Place, SeenRows, prompt_columns};
-use crate::Row;
+use crate::reading::AbsentCell;
+use crate::{HEAD, Row};
 
 /// The rows of one dataset in which every column of the prompt is empty.
 pub(super) struct EmptyPrompts<'a> {
@@ -16,13 +17,24 @@ pub(super) struct EmptyPrompts<'a> {
     columns: BTreeSet<&'a str>,
     rows: usize,
     empty: Vec<(usize, Place)>,
+    /// The pairs without a prompt, which are split after their common beginning.
+    split_pairs: Vec<(usize, Place)>,
+    /// Whether any row has a cell for its prompt. If none has, the file is of the form whose pairs include their prompt.
+    has_prompt_column: bool,
 }
 
 impl<'a> EmptyPrompts<'a> {
     pub fn new(graph: &'a Graph, data: DataId) -> Self {
         let scopes = (0..graph.evals.len() as u32).map(Scope::Eval).chain([Scope::Step]);
         let columns = scopes.flat_map(|scope| prompt_columns(graph, scope, data)).collect();
-        EmptyPrompts { data: &graph.data[data.0 as usize], columns, rows: 0, empty: vec![] }
+        EmptyPrompts {
+            data: &graph.data[data.0 as usize],
+            columns,
+            rows: 0,
+            empty: vec![],
+            split_pairs: vec![],
+            has_prompt_column: false,
+        }
     }
 
     pub fn observe(&mut self, row: &Row) {
@@ -30,24 +42,30 @@ impl<'a> EmptyPrompts<'a> {
         if has_no_text && !self.columns.is_empty() && row.implicit_images().is_none() {
             self.empty.push((self.rows, Place::of(row)));
         }
+
+        self.has_prompt_column |= row.reading.absent_prompt != Some(AbsentCell::Missing);
+        if row.reading.absent_prompt.is_some() && (self.has_prompt_column || self.rows < HEAD) {
+            self.split_pairs.push((self.rows, Place::of(row)));
+        }
         self.rows += 1;
     }
 
     pub fn warning(&self, seen: &SeenRows) -> Option<Diagnostic> {
-        let mut used = self.empty.iter().filter(|(row, _)| seen.keeps(*row));
-        let (_, first) = used.next()?;
+        let split_pairs = self.split_pairs.iter().filter(|_| self.has_prompt_column);
+        let used = || self.empty.iter().chain(split_pairs.clone()).filter(|(row, _)| seen.keeps(*row));
+        let (_, first) = used().min_by_key(|(row, _)| row)?;
 
         let path = &self.data.path;
         let qualifier = if seen.is_complete { "" } else { "the first " };
-        let message = format!(
-            "the prompt is empty in {} of {qualifier}{} of `{path}`",
-            1 + used.count(),
-            crate::count(self.rows)
-        );
-        let help = format!(
+        let message =
+            format!("the prompt is empty in {} of {qualifier}{} of `{path}`", used().count(), crate::count(self.rows));
+        let mut help = format!(
             "the first is {}; give each row its prompt, also under a merged cell, or remove it",
             first.describe(path)
         );
+        if split_pairs.clone().any(|(row, _)| seen.keeps(*row)) {
+            help += ". A pair without a prompt is trained as plain text, and the common beginning of its responses becomes the prompt";
+        }
         Some(Diagnostic::warning(Code::EmptyPrompt, self.data.path_span, message).help(help))
     }
 }
