@@ -54,6 +54,8 @@ pub struct Call {
     pub limit_param: Option<String>,
     /// Whether the program has the settings `skip_long` and `prompt_limit`.
     pub has_length_settings: bool,
+    /// The message that the setting `system` adds, if any.
+    pub system_setting: Option<String>,
     /// Template features that it needs: tools, replies, options.
     pub needs: TemplateNeeds,
     /// Whether its tokens reach a loss.
@@ -253,6 +255,7 @@ impl View {
             limit,
             limit_param: None,
             has_length_settings: false,
+            system_setting: None,
             needs: TemplateNeeds::of(graph, prompt, rollout, folder),
             trained: trained(graph, rollout),
             rollout,

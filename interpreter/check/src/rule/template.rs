@@ -56,6 +56,9 @@ impl TemplateStats {
         match (&example.fault, example.misnamed_assistant(encoder)) {
             // `rule::images` reports these.
             (Some(EncodeError::Refused(why)), _) if rlhf_image::is_image_error(why) => {}
+            (Some(EncodeError::Refused(why)), _) if self.refused.is_none() && is_refused_for_setting(encoder, chat) => {
+                self.refused = Some(system_setting_error(encoder, row, chat, &why.message));
+            }
             (Some(EncodeError::Refused(why)), _) if why.has_code_in(&[Code::TemplateNotAPrefix, Code::TextNotRead]) => {
                 let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
                 self.prefix_mismatch.get_or_insert_with(finding);
@@ -249,6 +252,28 @@ fn refusal(encoder: &Encoder, row: &Row, why: &Diagnostic) -> Finding {
     Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help)
 }
 
+/// Whether the template would take a conversation without the message that `system=` has added.
+fn is_refused_for_setting(encoder: &Encoder, chat: &Conversation) -> bool {
+    let is_accepted = |chat: &Conversation| encoder.tokens.encode_chat(chat, Turn::Open).is_ok();
+    begins_with_setting(encoder, chat) && !is_accepted(chat) && is_accepted(&chat.with(&chat.messages[1..]))
+}
+
+fn begins_with_setting(encoder: &Encoder, chat: &Conversation) -> bool {
+    let first = chat.messages.first().filter(|first| first.role() == "system");
+    first.zip(encoder.call.system_setting.as_ref()).is_some_and(|(first, setting)| first.text() == **setting)
+}
+
+/// D311 for the message of `system=`, which the template refuses or drops.
+fn system_setting_error(encoder: &Encoder, row: &Row, chat: &Conversation, problem: &str) -> Finding {
+    let message = format!("with the message that `system=` adds to {}, {problem}", encoder.place(row));
+    let help = if chat.messages.get(1).is_some_and(|second| second.role() == "system") {
+        "the row has a system message of its own, and the template takes only one; give `system=none`, or remove those of the rows"
+    } else {
+        "give `system=none` and put its text into the prompts, or choose a `template=` that takes a system message"
+    };
+    Finding::error(Code::UnknownRole, Subject::Call(encoder.index), message, help)
+}
+
 /// D311 if the role of message `index` is a typo, or if the template drops the message.
 fn wrong_role(encoder: &Encoder, row: &Row, chat: &Conversation, index: usize) -> Option<Finding> {
     let role = chat.messages[index].role();
@@ -256,8 +281,13 @@ fn wrong_role(encoder: &Encoder, row: &Row, chat: &Conversation, index: usize) -
     if !known.contains(role) && alike(role, known.iter().map(String::as_str)).is_some() {
         return Some(role_error(encoder, row, role, ""));
     }
-    let more = "; the message's content is left out of the prompt";
-    drops_message(encoder.tokens, chat, index).then(|| role_error(encoder, row, role, more))
+    drops_message(encoder.tokens, chat, index).then(|| {
+        if index == 0 && begins_with_setting(encoder, chat) {
+            system_setting_error(encoder, row, chat, "the chat template leaves that message out")
+        } else {
+            role_error(encoder, row, role, "; the message's content is left out of the prompt")
+        }
+    })
 }
 
 fn role_error(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
