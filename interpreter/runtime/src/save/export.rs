@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
+use rlhf_checkpoint::config::Positions;
 use rlhf_checkpoint::files;
 use rlhf_checkpoint::generation::{Decoding, SavedSettings};
 use rlhf_checkpoint::vision::processor::Processor;
@@ -114,14 +115,19 @@ impl Export {
 
     /// Writes the files that concern text, which an adapter's directory has too.
     pub fn write_tokenizer(&self, dir: &Path) -> Result<()> {
-        self.source.write_text_files(dir, self.model_config.head, &self.config()?)?;
+        let config = self.config()?;
+        let padding = self.source.write_text_files(dir, self.model_config.head, &config)?;
+
+        // PEFT scores the last token that is not the padding token of the base. Padding on the left keeps another padding
+        // token out of that place. It shifts the positions, which changes nothing only if they are rotary.
+        let has_other_padding = padding.is_some_and(|padding| config.get("pad_token_id") != Some(&padding.id.into()));
+        if has_other_padding && matches!(self.model_config.encoding, Positions::Rotary(_)) {
+            add_entry(&dir.join("tokenizer_config.json"), ("padding_side".into(), "left".into()))?;
+        }
 
         // An adapter has no `config.json`, and PEFT warns of unknown keys in its own.
         let Some(position) = self.source.score_position else { return Ok(()) };
-        let path = dir.join(ScorePosition::ADAPTER_FILE);
-        let mut entries = json_object(&path)?;
-        entries.extend([position.entry()]);
-        write_json(&path, &entries)
+        add_entry(&dir.join(ScorePosition::ADAPTER_FILE), position.entry())
     }
 
     /// The source's `config.json`, or the decoder's part of it where that is saved alone.
@@ -221,8 +227,9 @@ impl SourceCheckpoint {
                     // These would override the processor's own files, by which the run has scaled its images.
                     entries.retain(|key, _| !Processor::SETTINGS.contains(&key.as_str()));
                 }
-                if self.template.is_some() {
-                    entries.remove("chat_template");
+                // transformers prefers `chat_template.jinja`, but Ollama and older versions read only this entry.
+                if let Some(template) = &self.template {
+                    entries.insert("chat_template".into(), template.clone().into());
                 }
                 if let Some((_, special)) = &portable {
                     entries.insert("tokenizer_class".into(), "PreTrainedTokenizerFast".into());
@@ -239,6 +246,13 @@ impl SourceCheckpoint {
         }
         Ok(padding)
     }
+}
+
+/// Sets an entry of the JSON object in a file.
+fn add_entry(path: &Path, entry: (String, serde_json::Value)) -> Result<()> {
+    let mut entries = json_object(path)?;
+    entries.extend([entry]);
+    write_json(path, &entries)
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
