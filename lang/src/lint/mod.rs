@@ -288,6 +288,7 @@ rules! {
     RewardExploited r432_reward_exploited: Outside,
     ChosenLessLikely r433_chosen_less_likely: Outside,
     DirectCopiesHang r434_direct_copies_hang: Outside,
+    AveragedMetric r436_averaged_metric: Outside,
 }
 
 /// A diagnostic code with its explanation.

@@ -1,16 +1,17 @@
 //! The metrics of a `train` node, as a list in a fixed order so that ranks can send it: the block's own metrics, then loss,
-//! gradient norm, learning rate, MoE balance and routing drift, skipped updates, drift, clipped share and explained
-//! variance. NaN stands for no value.
+//! gradient norm, learning rate, MoE balance and routing drift, skipped updates, drift, clipped share, explained
+//! variance, and the extreme of each own metric. NaN stands for no value.
 
 use rlhf_graph::{Graph, Train};
 
+use super::averaged_metrics::Extreme;
 use super::drift::OwnSamples;
 use super::loss_health::{LossHealth, LossProbes};
 use super::step::Update;
 use crate::frame::Frame;
 
 /// The means over an iteration's updates. Drifts are those of the first update.
-pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usize>) -> Vec<f64> {
+pub fn summarize(graph: &Graph, train: &Train, updates: &[Update], lr: f64, skipped: Option<usize>) -> Vec<f64> {
     let mean = |of: &dyn Fn(&Update) -> f64| {
         let finite: Vec<f64> = updates.iter().map(of).filter(|x| x.is_finite()).collect();
         finite.iter().sum::<f64>() / finite.len() as f64
@@ -29,7 +30,11 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
         health.clipped_share(),
         health.explained_variance(),
     ];
-    declared.chain(built_in).collect()
+    let extremes = train.metrics.iter().enumerate().map(|(index, metric)| {
+        let values = updates.iter().map(|update| update.metrics[index]);
+        Extreme::of(graph, train, metric).map_or(f64::NAN, |extreme| extreme.among(values))
+    });
+    declared.chain(built_in).chain(extremes).collect()
 }
 
 /// Logs the list in a frame. An MoE metric or a count of skipped updates without a value is left out.
@@ -65,5 +70,6 @@ fn names(graph: &Graph, train: &Train) -> Vec<Option<String>> {
     let built_in =
         ["loss", "grad_norm", "lr", "balance", "routing_drift", "skipped"].map(Some).into_iter().chain(optional);
     let declared = train.metrics.iter().map(|m| Some(m.name.clone()));
-    declared.chain(built_in.map(|what| Some(format!("{model}.{}", what?)))).collect()
+    let extremes = train.metrics.iter().map(|metric| Some(Extreme::of(graph, train, metric)?.name(metric)));
+    declared.chain(built_in.map(|what| Some(format!("{model}.{}", what?)))).chain(extremes).collect()
 }

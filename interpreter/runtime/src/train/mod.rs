@@ -1,5 +1,6 @@
 //! Training and forward calls: minibatches, micro-batches, the loss and its gradient, optimizer steps and EMA updates.
 
+mod averaged_metrics;
 mod drift;
 mod evidence;
 mod forward;
@@ -152,9 +153,16 @@ impl<'a> Trainer<'a> {
         if has_empty_minibatch && !is_paused(graph, &frame.env) {
             self.setup.warn_once(no_rows_warning(graph, train).at(node.span));
         }
+        if local.model.groups.all.group_rank() == 0 {
+            for (index, metric) in train.metrics.iter().enumerate() {
+                if let Some(warning) = averaged_metrics::warning(graph, train, index, &updates, frame.iteration) {
+                    self.setup.warn_once_on_rank(format!("averaged {}", metric.name), warning);
+                }
+            }
+        }
 
         let skipped = self.skipped_in(name, frame.iteration);
-        let summary = metrics::summarize(train, &updates, lr, skipped);
+        let summary = metrics::summarize(graph, train, &updates, lr, skipped);
         metrics::record(graph, train, &summary, frame);
         Ok(())
     }

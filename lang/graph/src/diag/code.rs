@@ -235,6 +235,7 @@ codes! {
     R432 RewardExploited,
     R433 ChosenLessLikely,
     R434 DirectCopiesHang,
+    R436 AveragedMetric,
 }
 
 impl Code {
