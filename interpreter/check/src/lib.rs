@@ -16,6 +16,7 @@ mod reward_timing;
 mod row_lengths;
 mod rule;
 mod settings_advice;
+mod taken_columns;
 #[cfg(test)]
 mod tests;
 mod tokenizer_source;
@@ -41,13 +42,14 @@ use serde::Serialize;
 
 use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
-pub use local_code::local_code;
+pub use local_code::{local_code, reward_code};
 pub use preview::{DataPreview, Preview};
 pub use prompts::{common_prefix_tokens, prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
 pub use row_lengths::{RowLengths, row_lengths};
 use rule::reward_trial::{Trial, TrialWorkers};
+pub use taken_columns::reward_columns;
 use tokenizer_source::TokenizerSource;
 pub use tokenizer_source::read_template;
 use view::{RewardCall, View};
@@ -213,7 +215,8 @@ impl Session {
             None => compute(),
         };
 
-        let parameters = rlhf_workers::reward::column_parameters(&graph.rewards, folder);
+        let parameters =
+            Vec::from_iter(reward_columns(graph, folder).into_iter().flat_map(|columns| columns.parameters));
         preview.datasets.iter_mut().for_each(|data| data.usage.note_taken(&parameters));
         preview
     }

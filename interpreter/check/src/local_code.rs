@@ -19,8 +19,13 @@ const MAX_SOURCE_BYTES: u64 = 4 << 20;
 
 /// The absolute paths of the files that a program names, and of the modules that those import from their folders or the program's.
 pub fn local_code(graph: &Graph, folder: &Path) -> BTreeSet<PathBuf> {
+    reward_code(&graph.rewards, folder)
+}
+
+/// [`local_code`] of some rewards or environments.
+pub fn reward_code(rewards: &[Reward], folder: &Path) -> BTreeSet<PathBuf> {
     let mut code_files = BTreeSet::new();
-    for script in graph.rewards.iter().flat_map(|reward| named_files(reward, folder)) {
+    for script in rewards.iter().flat_map(|reward| named_files(reward, folder)) {
         let above_package = script.ancestors().skip(1).find(|dir| !dir.join("__init__.py").exists());
         let roots = [disk::parent(&script), above_package.unwrap_or(folder).into(), folder.into()];
 

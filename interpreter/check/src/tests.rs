@@ -262,7 +262,10 @@ fn eval_overlap_check_counts_evaluation_rows_that_are_trained_on() {
 
     let (sources, diagnostics) = folder.check(&program);
     assert_eq!(codes(&diagnostics), ["M118"]);
-    assert_eq!(diagnostics[0].message, "3 of 5 rows of `held.jsonl` are in `rows.jsonl` too, which the step trains on");
+    assert_eq!(
+        diagnostics[0].message,
+        "3 of 5 rows of `held.jsonl` have a prompt that is also in `rows.jsonl`, which the step trains on"
+    );
     assert!(diagnostics[0].help.as_ref().is_some_and(|h| h.contains("row 1")));
     let span = diagnostics[0].span().expect("a place");
     assert_eq!(sources.get(span.file).slice(span), "\"held.jsonl\"");

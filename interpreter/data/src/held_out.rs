@@ -8,23 +8,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rlhf_graph::{Column, Data, DataPart, Elem};
+use rlhf_graph::{Data, DataPart};
 use serde::{Deserialize, Serialize};
-use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
-use crate::forms::EARLIER_MESSAGES;
-use crate::{DataFile, Extent, ReadError, Row, Sink, feed};
+use crate::{DataFile, Extent, ReadError, Row, Sink, feed, prompt_key};
 
 /// Up to this many distinct prompts, the threshold is chosen from their sorted hashes, so that exactly the requested
 /// share is held out. With more, it is that share of the range of hashes, which is approximate but needs no pass over
 /// the whole source.
 const MAX_RANKED_PROMPTS: usize = 4096;
-
-/// Names of columns that hold a prompt, or a part of one.
-const PROMPTS: [&str; 6] = ["prompt", "question", "problem", "instruction", "input", "query"];
-/// Names of columns that are no part of a prompt.
-const RESPONSES: [&str; 8] = ["answer", "solution", "completion", "response", "output", "chosen", "rejected", "label"];
 
 /// One side of a train/test split.
 pub(crate) struct Side {
@@ -142,75 +135,12 @@ impl Sink for DistinctPrompts<'_> {
 
 /// The hash of an `opening` and of all questions after the first answer; `None` if there are none.
 fn conversation_hash(data: &Data, row: &Row, opening: u64) -> Option<u64> {
-    let chats = data.columns.iter().filter(|column| column.elem == Elem::Chat && !PROMPTS.contains(&&*column.name));
-    let mut content = vec![];
-    for messages in chats.filter_map(|column| row.object.get(&column.source)?.as_array()) {
-        let later = messages.iter().skip_while(|message| !is_answer(message));
-        for question in later.filter(|message| message["role"] == "user" || message["from"] == "human") {
-            append_content(question, &mut content);
-        }
-    }
-    if content.is_empty() {
-        return None;
-    }
-
+    let mut content = prompt_key::later_questions(data, row)?;
     content.extend(opening.to_be_bytes());
     Sha256::digest(content).first_chunk().copied().map(u64::from_be_bytes)
 }
 
-fn is_answer(message: &Json) -> bool {
-    message["role"] == "assistant" || message["from"] == "gpt"
-}
-
-/// The hash of a row's prompt with its images; `None` if the row has none of the declared columns, or no form.
 fn prompt_hash(data: &Data, row: &Row) -> Option<u64> {
-    let cells = || data.columns.iter().filter_map(|column| Some((column, row.object.get(&column.source)?)));
-    if cells().next().is_none() || row.reading.error.is_some() {
-        return None;
-    }
-
-    // The prompt consists of the images and the columns in `PROMPTS`. If none has such a name, it is all columns but
-    // `RESPONSES`.
-    let has_named_prompt = data.columns.iter().any(|column| PROMPTS.contains(&&*column.name));
-    let is_prompt = |column: &Column| {
-        let name = column.name.as_str();
-        column.elem.is_image() || PROMPTS.contains(&name) || !(has_named_prompt || RESPONSES.contains(&name))
-    };
-    let mut content = vec![];
-    for (column, cell) in cells().filter(|(column, _)| is_prompt(column)) {
-        match cell {
-            // A whole conversation has its prompt before the first answer.
-            Json::Array(messages) if column.elem == Elem::Chat && !has_named_prompt => {
-                for message in messages.iter().take_while(|message| !is_answer(message)) {
-                    append_content(message, &mut content);
-                }
-            }
-            _ => append_content(cell, &mut content),
-        }
-    }
-    if let Some((_, images)) = row.implicit_images() {
-        append_content(images, &mut content);
-    }
-
-    // A text for language modelling has no prompt.
-    if content.is_empty() {
-        cells().for_each(|(_, cell)| append_content(cell, &mut content));
-    }
+    let content = prompt_key::opening(data, row, prompt_key::columns_by_name(data))?;
     Sha256::digest(content).first_chunk().copied().map(u64::from_be_bytes)
-}
-
-/// Appends the texts and numbers of a cell without its structure, so that a text equals a message with that text.
-fn append_content(cell: &Json, content: &mut Vec<u8>) {
-    match cell {
-        Json::Null => {}
-        Json::String(text) if text.trim().is_empty() => {}
-        Json::String(text) => content.extend(text.trim().bytes().chain([0])),
-        Json::Bool(_) | Json::Number(_) => content.extend(cell.to_string().bytes().chain([0])),
-        Json::Array(items) => items.iter().for_each(|item| append_content(item, content)),
-        Json::Object(fields) => {
-            for name in BTreeSet::from_iter(fields.keys().filter(|name| *name != "role" && *name != EARLIER_MESSAGES)) {
-                append_content(&fields[name], content);
-            }
-        }
-    }
 }

@@ -1,37 +1,45 @@
-//! The identity of a row: a digest of the cells that the program declares, and which copy of that digest it is.
+//! The identity of a row: a digest of the cells that the program or its rewards read, and which copy of that digest it is.
 //!
 //! A digest depends neither on a file's spacing nor on the order of its keys. Resume states store digests, so the hash
 //! must never change.
 
 use std::hash::Hasher;
 
-use rlhf_graph::Data;
+use rlhf_graph::{DATA_SOURCE, Data, RewardColumns};
 use serde_json::Value as Json;
 use twox_hash::XxHash64;
 
 use crate::Row;
 use crate::conversation::implicit_columns;
+use crate::headers::{is_declared, is_same_name};
 
 impl Row {
-    pub(crate) fn digest(&self, data: &Data) -> u64 {
+    /// The identity of the row, given the columns that its rewards read. Without any, as up to format 7, it is the digest of the
+    /// declared cells.
+    pub fn identity(&self, data: &Data, columns: Option<&RewardColumns>) -> u64 {
+        self.declared_digest(data).wrapping_add(columns.map_or(0, |columns| self.undeclared_digest(data, columns)))
+    }
+
+    /// The digest of the declared cells. A missing cell equals null.
+    pub(crate) fn declared_digest(&self, data: &Data) -> u64 {
         let declared = data.columns.iter().map(|column| column.source.as_str());
-        self.digest_of(declared.chain(implicit_columns(data).iter().copied()), |cell| cell_digest(0, cell))
-    }
-
-    /// The digest of the texts and numbers in some columns, in which a text equals a message with that text. It is not stored.
-    pub(crate) fn content_digest<'c>(&self, columns: impl Iterator<Item = &'c str>) -> u64 {
-        self.digest_of(columns, content_digest)
-    }
-
-    /// The digest of some columns. A missing cell equals null.
-    fn digest_of<'c>(&self, columns: impl Iterator<Item = &'c str>, digest: fn(&Json) -> u64) -> u64 {
         let mut hasher = XxHash64::default();
-        for column in columns {
+        for column in declared.chain(implicit_columns(data).iter().copied()) {
             // Rows have few columns, so comparing their names is faster than hashing one.
             let cell = self.object.iter().find(|(name, _)| *name == column);
-            hasher.write(&cell.map_or(0, |(_, cell)| digest(cell)).to_le_bytes());
+            hasher.write(&cell.map_or(0, |(_, cell)| cell_digest(0, cell)).to_le_bytes());
         }
         hasher.finish()
+    }
+
+    /// The digest of the other cells that are read: those of rewards, and the row's source. It is 0 if all are null or missing.
+    pub(crate) fn undeclared_digest(&self, data: &Data, columns: &RewardColumns) -> u64 {
+        let is_read = |header: &str| {
+            let mut names = columns.parameters.iter().chain(&columns.aliases);
+            columns.reads_any || header == DATA_SOURCE || names.any(|name| is_same_name(header, name))
+        };
+        let cells = self.object.iter().filter(|(name, _)| !is_declared(data, name) && is_read(name));
+        cells.map(|(name, cell)| field_digest(0, name, cell)).fold(0, u64::wrapping_add)
     }
 }
 
@@ -62,24 +70,11 @@ fn cell_digest(seed: u64, cell: &Json) -> u64 {
             items.iter().fold(seed, |digest, item| XxHash64::oneshot(digest, &cell_digest(0, item).to_le_bytes()))
         }
         Json::Object(fields) => {
-            let digests =
-                fields.iter().map(|(name, field)| cell_digest(XxHash64::oneshot(seed, name.as_bytes()), field));
-            digests.fold(0, u64::wrapping_add)
+            fields.iter().map(|(name, field)| field_digest(seed, name, field)).fold(0, u64::wrapping_add)
         }
     }
 }
 
-fn content_digest(cell: &Json) -> u64 {
-    match cell {
-        Json::String(text) => XxHash64::oneshot(0, text.trim().as_bytes()),
-        Json::Array(items) => {
-            let digests = items.iter().map(content_digest);
-            digests.reduce(|earlier, next| XxHash64::oneshot(earlier, &next.to_le_bytes())).unwrap_or(0)
-        }
-        Json::Object(fields) if fields.keys().any(|name| name == "role") => {
-            let contents = fields.iter().filter(|(name, _)| *name != "role");
-            contents.map(|(_, field)| content_digest(field)).fold(0, u64::wrapping_add)
-        }
-        _ => cell_digest(0, cell),
-    }
+fn field_digest(seed: u64, name: &str, field: &Json) -> u64 {
+    cell_digest(XxHash64::oneshot(seed, name.as_bytes()), field)
 }

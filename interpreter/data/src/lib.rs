@@ -37,6 +37,7 @@ mod media_value;
 mod missing_columns;
 mod null_padding;
 mod path;
+mod prompt_key;
 mod read_error;
 mod reading;
 mod review;
@@ -54,7 +55,7 @@ use std::sync::Arc;
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::display::number;
-use rlhf_graph::{Data, DataFormat};
+use rlhf_graph::{Data, DataFormat, RewardColumns};
 use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 
@@ -77,7 +78,7 @@ pub use held_out::Split;
 pub use identity::matching_rows;
 pub use images::with_images;
 pub use read_error::{Excerpt, ReadError};
-pub use review::{RowReview, SeenRows, prompt_columns};
+pub use review::{Leak, RowReview, ScopeRows, SeenRows, prompt_columns};
 pub use sources::RowSources;
 pub use stream::stream;
 pub use table::{Column, Table};
@@ -89,7 +90,7 @@ pub const HEAD: usize = 256;
 pub const FROM_PYTHON: &str = "from-python";
 
 /// Columns that Python rewards get without a declaration, as in verl.
-const FOR_REWARDS: [&str; 2] = [rlhf_graph::DATA_SOURCE, "extra_info"];
+pub const FOR_REWARDS: [&str; 2] = [rlhf_graph::DATA_SOURCE, "extra_info"];
 
 /// Further rows that are searched for a column that the head lacks.
 const MAX_LOOKAHEAD: usize = 64 * HEAD;
@@ -397,15 +398,17 @@ impl Sink for RowBuffer<'_> {
 ///
 /// D300 for an unreadable file, D301 for a missing column, D302 for a cell of the wrong type, D314 for files without rows.
 pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
-    load_observed(data, folder, scratch, None, &mut |_| {})
+    load_observed(data, folder, scratch, None, &RewardColumns::default(), &mut |_| {})
 }
 
-/// [`load`], which shows each row to `observe` in the same pass, and holds a share out by an earlier `split`.
+/// [`load`], which shows each row to `observe` in the same pass, and holds a share out by an earlier `split`. The identities
+/// of the rows cover the `reward_columns`.
 pub fn load_observed(
     data: &Data,
     folder: &Path,
     scratch: &Path,
     split: Option<&Split>,
+    reward_columns: &RewardColumns,
     observe: &mut (dyn FnMut(&Row) + Send),
 ) -> Result<Table> {
     let files = data_files(data, folder)?;
@@ -415,10 +418,18 @@ pub fn load_observed(
     let mut seen = SeenColumns::none(data);
     let mut account = Account::default();
     let mut digests = vec![];
+    // This stays empty while the rows have only declared cells, so that most datasets need no second vector.
+    let mut identities = vec![];
     let mut sources = RowSources::default();
     for (part, name) in files.iter().zip(sources::file_names(data, &files)) {
         let mut identify = |row: &Row| {
-            digests.push(row.digest(data));
+            let digest = row.declared_digest(data);
+            let undeclared = row.undeclared_digest(data, reward_columns);
+            if undeclared != 0 || !identities.is_empty() {
+                identities.extend_from_slice(&digests[identities.len()..]);
+                identities.push(digest.wrapping_add(undeclared));
+            }
+            digests.push(digest);
             sources.add(data, &name, row);
             observe(row);
         };
@@ -432,10 +443,12 @@ pub fn load_observed(
     }
 
     digests.shrink_to_fit();
+    identities.shrink_to_fit();
+    let digests = Arc::new(digests);
+    let identities = if identities.is_empty() { digests.clone() } else { Arc::new(identities) };
     let names = std::mem::take(&mut seen.names);
     let split = side.map(|side| side.split);
-    let table =
-        Table { data: data.clone(), parts: indices, account, names, digests: Arc::new(digests), sources, split };
+    let table = Table { data: data.clone(), parts: indices, account, names, digests, identities, sources, split };
     let problem = match table.rows() {
         _ if data.pool.is_some() => None,
         0 => Some(no_rows(data)),

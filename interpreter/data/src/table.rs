@@ -67,7 +67,7 @@ impl Column {
 }
 
 /// An indexed dataset. Rows stay on disk as one JSON object each: in place for JSON Lines, otherwise in an unnamed scratch file
-/// that disappears with the process. The index takes 25 bytes per row.
+/// that disappears with the process. The index takes 25 bytes per row, or 33 if rewards read undeclared columns.
 #[derive(Debug)]
 pub struct Table {
     pub(crate) data: Data,
@@ -78,6 +78,8 @@ pub struct Table {
     pub account: Account,
     /// The digest of each row's declared cells.
     pub digests: Arc<Vec<u64>>,
+    /// The [`Row::identity`] of each row.
+    pub identities: Arc<Vec<u64>>,
     /// The source of each row.
     pub sources: RowSources,
     /// Present if a share of its files is held out.
@@ -135,6 +137,11 @@ impl Table {
         self.parts.iter().fold(self.row_checksum(), |sum, part| sum.wrapping_add(part.images.size_checksum))
     }
 
+    /// Whether [`Table::checksum`] covers every cell. That of a scratch file leaves out some that only rewards read.
+    pub fn has_complete_checksum(&self) -> bool {
+        self.parts.iter().all(|part| !part.is_scratch)
+    }
+
     /// Whether a stored checksum is this table's. A checksum from format 6 may cover only the rows.
     pub fn has_checksum(&self, stored: u32) -> bool {
         [self.checksum(), self.row_checksum()].contains(&stored)
@@ -151,7 +158,8 @@ impl Table {
     /// Bytes of memory that the index takes.
     pub fn index_bytes(&self) -> usize {
         let offsets = self.parts.iter().map(|part| part.offsets.capacity());
-        offsets.sum::<usize>() * size_of::<RowOffset>() + self.rows() * (size_of::<u64>() + size_of::<u8>())
+        let digests = if Arc::ptr_eq(&self.digests, &self.identities) { 1 } else { 2 };
+        offsets.sum::<usize>() * size_of::<RowOffset>() + self.rows() * (digests * size_of::<u64>() + size_of::<u8>())
     }
 
     /// Reads the cells of `columns` (indices in the declaration) at `rows` (each below [`Table::rows`]), in the given order.

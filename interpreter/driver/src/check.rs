@@ -17,6 +17,7 @@ use crate::error::has_errors;
 use crate::plan::devices::Devices;
 use crate::plan::review::Review;
 use crate::plan::{dtypes, workload};
+use crate::run::parent::prompts;
 use crate::servers::ServerCommand;
 use crate::{Program, Result, caller_terms, examples, guessed_secrets};
 
@@ -115,6 +116,8 @@ impl Checker {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
             diagnostics.extend(self.check_graph(graph, &program.folder, Some(program), &mut sources));
             diagnostics.extend(refusals);
+            diagnostics
+                .extend(rlhf_check::silence(prompts::compare_with_checkpoints(graph, &program.folder), &sources));
             diagnostics.extend(guessed_secrets::check(graph, &sources));
             unchecked.append(&mut self.session.untried);
             preview = self.session.preview(graph, &program.folder, self.extent(), shown_rows);

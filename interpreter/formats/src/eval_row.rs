@@ -32,6 +32,9 @@ pub struct EvalRow {
     /// A checksum of the row's declared cells, which its copies share. Since format 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub row_id: Option<u32>,
+    /// A checksum of all cells that are read, also those that rewards take by name. Since format 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cells_id: Option<u32>,
     /// A checksum of what a sampled response is given: the prompt, and in an episode also the cells. Since format 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_id: Option<u32>,

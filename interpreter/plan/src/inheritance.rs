@@ -1,4 +1,6 @@
-//! How the ranks of a branch read the state of its parent. It is in `state.json` until the branch has saved a state of its own.
+//! How the ranks read a resume state that other settings or files have made.
+//!
+//! A branch has this in `state.json` until it has saved a state of its own. A run that resumes with edited files has it in its job.
 
 use std::collections::{BTreeMap, BTreeSet};
 

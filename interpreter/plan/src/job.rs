@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 
 use rlhf_formats::doctor::{Fallbacks, Finding, System};
 use rlhf_graph::diag::Diagnostic;
-use rlhf_graph::{Dtype, Graph, Rounding};
+use rlhf_graph::{Dtype, Graph, RewardColumns, Rounding};
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::machine::Measurement;
 use crate::flops::PeakFlops;
+use crate::inheritance::Inheritance;
 use crate::kv_cache::CacheBudget;
 use crate::logits::LogitsExchange;
 use crate::memory_sizes::ReducedSizes;
@@ -112,6 +113,12 @@ pub struct Job {
     /// Whether the run resumes although a checkpoint that it reads has other weights than before.
     #[serde(default)]
     pub allows_other_weights: bool,
+    /// The parts of the resume state that edited files have made outdated. Ranks use that of rank 0.
+    #[serde(default)]
+    pub outdated: Inheritance,
+    /// The undeclared columns that rewards read, by dataset.
+    #[serde(default)]
+    pub reward_columns: Vec<RewardColumns>,
     /// Checkpoint retention.
     #[serde(default)]
     pub keep: Keep,
@@ -267,6 +274,8 @@ pub enum Event {
     },
     /// A heartbeat: the rank's process is not frozen.
     Alive,
+    /// The evaluations of a resumed run have other rows than before. It precedes [`Event::Ready`].
+    OtherHeldOutRows,
     /// Loading is over.
     Ready {
         /// Iterations that will run.

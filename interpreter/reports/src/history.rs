@@ -29,7 +29,7 @@ pub struct Parent {
 }
 
 /// Settings or inputs that changed at one time.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Change {
     pub after_iteration: usize,
     /// A phrase for each, such as "`lr` 1e-4 → 4e-6".
@@ -37,6 +37,9 @@ pub struct Change {
     /// The first iteration whose evaluation cannot be compared with earlier ones, if the measure may have changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measured_from: Option<usize>,
+    /// The first iteration whose evaluation has other rows. Only the unchanged rows can be compared with earlier evaluations.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_rows_from: Option<usize>,
 }
 
 impl History {
@@ -48,7 +51,7 @@ impl History {
     /// A phase's `reports` from the latest change that applies to `iteration`.
     pub(crate) fn since_change<'r>(&self, phase: Phase, reports: &'r [Report], iteration: usize) -> &'r [Report] {
         let starts = self.changes.iter().filter_map(|change| match phase {
-            Phase::Evaluation => change.measured_from,
+            Phase::Evaluation => change.measured_from.max(change.other_rows_from),
             Phase::Training => Some(change.after_iteration.saturating_add(1)),
         });
         let start = starts.filter(|start| *start <= iteration).max();
@@ -60,6 +63,14 @@ impl Run {
     /// The reports of a phase that its summaries compare.
     pub fn comparable(&self, phase: Phase) -> &[Report] {
         self.history.comparable(phase, if phase == Phase::Training { &self.steps } else { &self.evals })
+    }
+
+    /// The evaluations whose rows can be paired. They have one measure, but some rows may have changed between them.
+    pub(crate) fn paired_evaluations(&self) -> &[Report] {
+        let last = self.evals.last().map_or(0, |report| report.iteration);
+        let starts = self.history.changes.iter().filter_map(|change| change.measured_from);
+        let start = starts.filter(|start| *start <= last).max();
+        &self.evals[self.evals.partition_point(|report| Some(report.iteration) < start)..]
     }
 }
 
@@ -74,7 +85,11 @@ pub fn section(history: &History) -> String {
     });
     let row = |change: &Change| {
         let items = if change.items.is_empty() { "nothing".into() } else { change.items.join("; ") };
-        let baseline = if change.measured_from.is_some() { "new baseline" } else { "" };
+        let baseline = match (change.measured_from, change.other_rows_from) {
+            (Some(_), _) => "new baseline",
+            (None, Some(_)) => "other rows",
+            (None, None) => "",
+        };
         vec![change.after_iteration.to_string(), document::prose(&items), baseline.into()]
     };
     let columns = [("after iteration", "n"), ("change", ""), ("evaluations", "")];

@@ -34,6 +34,11 @@ impl Input {
         self.kind == other.kind && self.path == other.path
     }
 
+    /// The entry of this input in a [`Change`](crate::Change).
+    pub fn edit_item(&self) -> String {
+        format!("{self} was edited")
+    }
+
     /// Finds the files that occur in `inputs` with more than one checksum, and returns one `Input` for each such file.
     pub fn changed<'i>(inputs: impl IntoIterator<Item = &'i Input>) -> Vec<&'i Input> {
         let mut versions: BTreeMap<_, BTreeSet<&Input>> = BTreeMap::new();

@@ -24,6 +24,7 @@ pub mod numbers;
 mod op_properties;
 mod place;
 mod pool;
+mod reward_columns;
 mod reward_record;
 mod rollout;
 mod rounds;
@@ -54,6 +55,7 @@ pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, 
 pub use op_properties::ReduceProperties;
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
 pub use pool::{Append, Pool, PoolColumn, Priority};
+pub use reward_columns::RewardColumns;
 pub use reward_record::{RewardOrigin, RewardRecord, RolloutReward, Scorer};
 pub use rollout::Rollout;
 pub use staleness::{Stale, Staleness};

@@ -288,6 +288,7 @@ rules! {
     RewardExploited r432_reward_exploited: Outside,
     ChosenLessLikely r433_chosen_less_likely: Outside,
     DirectCopiesHang r434_direct_copies_hang: Outside,
+    PromptedUnlikeBase r435_prompted_unlike_base: Outside,
     AveragedMetric r436_averaged_metric: Outside,
 }
 

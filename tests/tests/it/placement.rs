@@ -255,6 +255,8 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         snapshot_memory: u64::MAX,
         skip_non_finite: 0,
         allows_other_weights: false,
+        outdated: Default::default(),
+        reward_columns: vec![],
         threads: 1,
         dtype: Dtype::F32,
         python: "python3".into(),

@@ -8,7 +8,6 @@ use rlhf_driver::hardware::machine;
 use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::run_dir::prompting::Prompting;
-use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::source::Span;
@@ -22,7 +21,7 @@ use crate::{output, progress, report};
 /// Chats until the input ends. The exit code is 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
-    let of_run = SavedModel::find(Path::new(&name)).ok().and_then(|model| Prompting::of(&model));
+    let of_run = Prompting::of_checkpoint(Path::new(&name));
     let prompting = with_flags(of_run.clone().unwrap_or_default(), args)?;
     // A program starts this command for each answer, and is told only of prompts that cannot be reproduced.
     let is_announced = !args.json || !prompting.caveats.is_empty();

@@ -4,6 +4,8 @@ use std::fs;
 
 use rlhf_driver::hardware::machine;
 use rlhf_driver::launch::{SingleRank, Target};
+use rlhf_driver::run_dir::model_card;
+use rlhf_driver::run_dir::prompting::Prompting;
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::{Event, ExportJob, STAGING};
@@ -37,7 +39,19 @@ pub fn export(args: &Export) -> Result<u8> {
         }
     }
 
+    if let Err(error) = model_card::write(&model, staging.path()) {
+        output::err(&format!(
+            "the model card cannot be written, so nothing records how the run prompted it: {error}\n"
+        ));
+    }
     fs::rename(staging.path(), &out).map_err(unwritable)?;
     output::out(&format!("{shown} has {} in bf16\n", model.label()));
+
+    if let Some(prompting) = Prompting::of(&model).filter(|prompting| *prompting != Prompting::default()) {
+        output::err(&format!(
+            "the run's prompting: {}\n`rlhf chat` and Ollama's Modelfile apply it. transformers and vLLM do not: pass it as {shown}/README.md shows\n",
+            prompting.summary()
+        ));
+    }
     Ok(0)
 }

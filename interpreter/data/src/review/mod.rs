@@ -1,5 +1,6 @@
 //! The rules that need all rows of a program's datasets. `check` shows them the first rows, and a run every row.
 
+mod earlier_training;
 mod empty_prompts;
 mod label_balance;
 mod overlap;
@@ -8,16 +9,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_graph::{Data, DataId, ExprRef, Graph, NodeKind, Op, Scope};
+use rlhf_graph::{DataId, ExprRef, Graph, NodeKind, Op, Scope};
 
 use crate::{DataFile, Row};
+pub use earlier_training::{Leak, ScopeRows};
 use empty_prompts::EmptyPrompts;
 use label_balance::LabelBalance;
 use overlap::Overlap;
 
 /// Collects what the rules need of each row. The step's `where` is applied afterwards, since it may need a tokenizer.
 pub struct RowReview<'a> {
-    datasets: &'a [Data],
     overlaps: Vec<Overlap<'a>>,
     empty_prompts: Vec<EmptyPrompts<'a>>,
     label_balance: Option<LabelBalance<'a>>,
@@ -49,24 +50,25 @@ impl<'a> RowReview<'a> {
     /// A review that has seen no row.
     pub fn new(graph: &'a Graph) -> RowReview<'a> {
         let empty_prompts = (0..graph.data.len() as u32).map(|data| EmptyPrompts::new(graph, DataId(data))).collect();
-        RowReview {
-            datasets: &graph.data,
-            overlaps: Overlap::all(graph),
-            empty_prompts,
-            label_balance: LabelBalance::new(graph),
-        }
+        RowReview { overlaps: Overlap::all(graph), empty_prompts, label_balance: LabelBalance::new(graph) }
     }
 
     /// Adds the next row of the dataset at an index. Datasets come one after another.
     pub fn observe(&mut self, data: usize, row: &Row) {
-        self.overlaps.iter_mut().for_each(|overlap| overlap.observe(data, row));
+        for overlap in &mut self.overlaps {
+            if data == overlap.train.index {
+                overlap.observe_trained(row);
+            } else if data == overlap.test.index {
+                overlap.observe_held_out(row);
+            }
+        }
         self.empty_prompts[data].observe(row);
         self.label_balance.iter_mut().for_each(|balance| balance.observe(data, row));
     }
 
     /// The warnings, given what was `seen` of each dataset.
     pub fn findings(&self, seen: &[SeenRows]) -> Vec<Diagnostic> {
-        let overlaps = self.overlaps.iter().filter_map(|overlap| overlap.warning(self.datasets, seen));
+        let overlaps = self.overlaps.iter().filter_map(|overlap| overlap.warning(seen));
         let empty_prompts = self.empty_prompts.iter().zip(seen).filter_map(|(prompts, seen)| prompts.warning(seen));
         overlaps
             .chain(empty_prompts)
@@ -78,20 +80,20 @@ impl<'a> RowReview<'a> {
 /// The columns of a dataset that the prompts of a scope read, by their names in the file.
 pub fn prompt_columns(graph: &Graph, scope: Scope, data: DataId) -> BTreeSet<&str> {
     columns_read(graph, scope, data, &|kind| match kind {
-        NodeKind::Generate { prompt, .. } | NodeKind::Answer { prompt, .. } => Some(*prompt),
-        _ => None,
+        NodeKind::Generate { prompt, .. } | NodeKind::Answer { prompt, .. } => vec![*prompt],
+        _ => vec![],
     })
 }
 
-/// The columns of a dataset that an `operand` of the nodes of a scope reads.
+/// The columns of a dataset that the `operands` of the nodes of a scope read.
 fn columns_read<'g>(
     graph: &'g Graph,
     scope: Scope,
     data: DataId,
-    operand: &dyn Fn(&NodeKind) -> Option<ExprRef>,
+    operands: &dyn Fn(&NodeKind) -> Vec<ExprRef>,
 ) -> BTreeSet<&'g str> {
     let kinds = Vec::from_iter(graph.order(scope).into_iter().map(|id| &graph.dag.node(id).kind));
-    let parts = Vec::from_iter(kinds.iter().copied().filter_map(operand).flat_map(|root| graph.unfolded(root)));
+    let parts = Vec::from_iter(kinds.iter().copied().flat_map(operands).flat_map(|root| graph.unfolded(root)));
 
     let loaded = kinds.iter().flat_map(|kind| match kind {
         NodeKind::Load { data: loaded, columns, .. } if *loaded == data => &columns[..],

@@ -1,89 +1,165 @@
-//! M118: train/test contamination, rows that are both trained on and evaluated on.
+//! M118: train/test contamination, held-out rows whose prompt is trained on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_graph::{Data, DataId, Elem, Graph, NodeKind, Op, Scope};
+use rlhf_graph::{Column, Data, DataId, ExprRef, Graph, NodeKind, Op, Scope};
+use twox_hash::XxHash64;
 
-use super::{Place, SeenRows, columns_read, prompt_columns};
-use crate::Row;
+use super::{Place, SeenRows, columns_read};
+use crate::{Row, prompt_key};
+
+/// An opening that more held-out conversations share is a greeting, and not their question.
+const MAX_CONVERSATIONS_PER_OPENING: usize = 2;
 
 /// One dataset as the step or an evaluation reads it.
-struct LoadedData<'a> {
-    data: DataId,
-    scope: Scope,
-    /// The columns in use, by their names in the file.
-    columns: BTreeSet<&'a str>,
+pub(super) struct LoadedData<'a> {
+    pub index: usize,
+    data: &'a Data,
+    /// The columns of the prompts, and all columns in use, by name.
+    questions: Vec<&'a Column>,
+    used: Vec<&'a Column>,
 }
 
-/// An evaluation's dataset and one of the step, with the digests of the columns that both use.
+/// The digests by which a row is compared.
+#[derive(Clone, Copy)]
+struct RowKey {
+    opening: u64,
+    /// The digest that tells rows with one opening apart: of their later questions, or else of all cells in use.
+    rest: u64,
+}
+
+/// The held-out rows with one opening.
 #[derive(Default)]
+struct Opening {
+    rests: BTreeSet<u64>,
+    has_later_questions: bool,
+}
+
+/// An evaluation's dataset and one that is trained on.
 pub(super) struct Overlap<'a> {
-    test: usize,
-    train: usize,
-    columns: Vec<&'a str>,
-    /// The digest is `None` if the row lacks a column.
-    held_out: Vec<(Option<u64>, Place)>,
-    held_out_digests: BTreeSet<u64>,
-    /// The position and the digest of each training row; only of the leaked ones if the held-out rows came first.
-    trained: Vec<(usize, u64)>,
+    pub test: LoadedData<'a>,
+    pub train: LoadedData<'a>,
+    /// The key is `None` if the row has no prompt.
+    held_out: Vec<(Option<RowKey>, Place)>,
+    openings: BTreeMap<u64, Opening>,
+    /// The position and the key of each training row; only of the leaked ones if the held-out rows came first.
+    trained: Vec<(usize, RowKey)>,
     trained_count: usize,
+}
+
+impl<'a> LoadedData<'a> {
+    /// `None` if no prompt of the scope reads the dataset, so that nothing says which of its columns identify a row.
+    pub fn new(graph: &'a Graph, scope: Scope, id: DataId) -> Option<LoadedData<'a>> {
+        let data = &graph.data[id.0 as usize];
+        let read_by = |operands: &dyn Fn(&NodeKind) -> Vec<ExprRef>| {
+            let sources = columns_read(graph, scope, id, operands).into_iter();
+            Vec::from_iter(sources.filter_map(|source| data.columns.iter().find(|column| column.source == source)))
+        };
+
+        let mut questions = read_by(&|kind| match kind {
+            // The arguments of an environment pose the problem as much as the prompt does.
+            NodeKind::Generate { prompt, with, .. } => {
+                with.iter().flat_map(|with| &with.args).chain([prompt]).copied().collect()
+            }
+            NodeKind::Answer { prompt, .. } => vec![*prompt],
+            _ => vec![],
+        });
+        if questions.is_empty() {
+            let is_constant =
+                |root| graph.unfolded(root).iter().all(|part| !matches!(graph.expr(*part).op, Op::Value(_)));
+            questions = read_by(&|kind| match kind {
+                NodeKind::Answer { prompt, text, .. } if is_constant(*prompt) => vec![*text],
+                _ => vec![],
+            });
+        }
+        let used = read_by(&NodeKind::exprs);
+        (!questions.is_empty()).then_some(LoadedData { index: id.0 as usize, data, questions, used })
+    }
+
+    fn opening(&self, row: &Row) -> Option<u64> {
+        let has_prompt = self.questions.iter().all(|column| row.object.contains_key(&column.source));
+        let content = prompt_key::opening(self.data, row, self.questions.iter().copied()).filter(|_| has_prompt)?;
+        Some(XxHash64::oneshot(0, &content))
+    }
+
+    fn key(&self, row: &Row, opening: u64) -> RowKey {
+        let rest = prompt_key::later_questions(self.data, row)
+            .unwrap_or_else(|| prompt_key::whole_cells(row, self.used.iter().copied()));
+        RowKey { opening, rest: XxHash64::oneshot(opening, &rest) }
+    }
 }
 
 impl<'a> Overlap<'a> {
     /// Pairs each evaluation's dataset with those of the step. If both read one file, the compiler reports it instead.
     pub fn all(graph: &'a Graph) -> Vec<Overlap<'a>> {
-        let uses = graph.dag.order().map(|id| graph.dag.node(id)).filter_map(|node| {
-            let NodeKind::Load { data, columns, .. } = &node.kind else { return None };
-            let declared = columns.iter().map(|(column, _)| &graph.data[data.0 as usize].columns[*column]);
-            Some(LoadedData { data: *data, scope: node.scope, columns: declared.map(|c| c.source.as_str()).collect() })
-        });
-        let (trained, held_out): (Vec<_>, Vec<_>) = uses.partition(|read| read.scope == Scope::Step);
-
         let mut pairs: Vec<Overlap> = vec![];
-        for (test, train) in held_out.iter().flat_map(|test| trained.iter().map(move |train| (test, train))) {
-            let Some(columns) = identifying_columns(graph, test, train) else { continue };
-            let [test, train] = [test, train].map(|read| read.data.0 as usize);
-            if !same_file(graph, test, train) && pairs.iter().all(|pair| (pair.test, pair.train) != (test, train)) {
-                pairs.push(Overlap { test, train, columns, ..Overlap::default() });
+        for scope in (0..graph.evals.len() as u32).map(Scope::Eval) {
+            for (test, ..) in graph.loads(scope) {
+                for (train, ..) in graph.loads(Scope::Step) {
+                    let sides = LoadedData::new(graph, scope, test).zip(LoadedData::new(graph, Scope::Step, train));
+                    let Some((test, train)) = sides else { continue };
+                    let is_known =
+                        pairs.iter().any(|pair| pair.test.index == test.index && pair.train.index == train.index);
+                    if !is_known && !is_same_file(test.data, train.data) {
+                        pairs.push(Overlap::new(test, train));
+                    }
+                }
             }
         }
         pairs
     }
 
-    pub fn observe(&mut self, data: usize, row: &Row) {
-        let digest =
-            || row.content_digest(self.columns.iter().copied().chain(row.implicit_images().map(|(name, _)| name)));
-        if data == self.train {
-            let digest = digest();
-            if self.held_out.is_empty() || self.held_out_digests.contains(&digest) {
-                self.trained.push((self.trained_count, digest));
-            }
-            self.trained_count += 1;
-        } else if data == self.test {
-            let is_whole =
-                row.reading.error.is_none() && self.columns.iter().all(|name| row.object.contains_key(*name));
-            let digest = is_whole.then(digest);
-            self.held_out_digests.extend(digest);
-            self.held_out.push((digest, Place::of(row)));
-        }
+    pub fn new(test: LoadedData<'a>, train: LoadedData<'a>) -> Overlap<'a> {
+        Overlap { test, train, held_out: vec![], openings: BTreeMap::new(), trained: vec![], trained_count: 0 }
     }
 
-    pub fn warning(&self, datasets: &[Data], seen: &[SeenRows]) -> Option<Diagnostic> {
-        let mut untrained = self.held_out_digests.clone();
-        for (_, digest) in self.trained.iter().filter(|(row, _)| seen[self.train].keeps(*row)) {
-            untrained.remove(digest);
+    pub fn observe_held_out(&mut self, row: &Row) {
+        let key = self.test.opening(row).map(|opening| self.test.key(row, opening));
+        if let Some(key) = key {
+            let opening = self.openings.entry(key.opening).or_default();
+            opening.rests.insert(key.rest);
+            opening.has_later_questions |= prompt_key::later_questions(self.test.data, row).is_some();
         }
-        let is_trained = |digest: u64| !untrained.contains(&digest);
-        let leaked = Vec::from_iter(self.held_out.iter().filter(|(digest, _)| digest.is_some_and(is_trained)));
-        let (_, first) = leaked.first()?;
+        self.held_out.push((key, Place::of(row)));
+    }
 
-        let test = &datasets[self.test];
-        let train = &datasets[self.train];
-        let bound = if seen[self.train].is_complete { "" } else { "at least " };
-        let qualifier = if seen[self.test].is_complete { "" } else { "the first " };
+    pub fn observe_trained(&mut self, row: &Row) {
+        let are_held_out_unknown = self.held_out.is_empty();
+        if let Some(opening) = self.train.opening(row)
+            && (are_held_out_unknown || self.openings.contains_key(&opening))
+        {
+            let key = self.train.key(row, opening);
+            if are_held_out_unknown || !self.is_shared(opening) || self.openings[&opening].rests.contains(&key.rest) {
+                self.trained.push((self.trained_count, key));
+            }
+        }
+        self.trained_count += 1;
+    }
+
+    pub fn held_out_rows(&self) -> usize {
+        self.held_out.len()
+    }
+
+    /// The held-out rows whose prompt is that of a training row which is kept.
+    pub fn leaked(&self, training: &SeenRows) -> Vec<&Place> {
+        let compared = |key: &RowKey| if self.is_shared(key.opening) { key.rest } else { key.opening };
+        let kept = self.trained.iter().filter(|(row, _)| training.keeps(*row));
+        let trained = BTreeSet::from_iter(kept.map(|(_, key)| compared(key)));
+        let leaked = self.held_out.iter().filter(|(key, _)| key.is_some_and(|key| trained.contains(&compared(&key))));
+        leaked.map(|(_, place)| place).collect()
+    }
+
+    pub fn warning(&self, seen: &[SeenRows]) -> Option<Diagnostic> {
+        let leaked = self.leaked(&seen[self.train.index]);
+        let first = leaked.first()?;
+
+        let test = self.test.data;
+        let train = self.train.data;
+        let bound = if seen[self.train.index].is_complete { "" } else { "at least " };
+        let qualifier = if seen[self.test.index].is_complete { "" } else { "the first " };
         let message = format!(
-            "{bound}{} of {qualifier}{} rows of `{}` are in `{}` too, which the step trains on",
+            "{bound}{} of {qualifier}{} rows of `{}` have a prompt that is also in `{}`, which the step trains on",
             leaked.len(),
             self.held_out.len(),
             test.path,
@@ -95,42 +171,16 @@ impl<'a> Overlap<'a> {
                 .help(format!("the first is {}; leave them out of one of the files", first.describe(&test.path))),
         )
     }
-}
 
-/// The columns by which rows are compared: those that both `test` and `train` use. `None` if they do not identify a
-/// row.
-///
-/// Different questions may share an answer, so the shared columns must include all columns of the prompts. If the
-/// prompts are unknown, the datasets must use the same two or more columns, including a text.
-fn identifying_columns<'a>(graph: &Graph, test: &LoadedData<'a>, train: &LoadedData<'a>) -> Option<Vec<&'a str>> {
-    let both: Vec<&str> = test.columns.intersection(&train.columns).copied().collect();
-    let prompts = &question_columns(graph, test) | &question_columns(graph, train);
-    let identifies_row = if !prompts.is_empty() {
-        prompts.iter().all(|column| both.contains(column))
-    } else {
-        let columns = graph.data[test.data.0 as usize].columns.iter();
-        let mut texts = columns.filter(|c| matches!(c.elem, Elem::Text | Elem::Chat));
-        test.columns == train.columns && both.len() > 1 && texts.any(|c| both.contains(&c.source.as_str()))
-    };
-    (identifies_row && !both.is_empty()).then_some(both)
-}
-
-/// The columns that the prompts read; those of the responses after constant prompts, if no prompt reads any.
-fn question_columns<'g>(graph: &'g Graph, read: &LoadedData) -> BTreeSet<&'g str> {
-    let prompts = prompt_columns(graph, read.scope, read.data);
-    if !prompts.is_empty() {
-        return prompts;
+    /// Whether an opening does not identify a problem: it is a greeting, or the prompt of all held-out rows.
+    fn is_shared(&self, opening: u64) -> bool {
+        self.openings.get(&opening).is_some_and(|Opening { rests, has_later_questions }| {
+            (*has_later_questions && rests.len() > MAX_CONVERSATIONS_PER_OPENING)
+                || (self.openings.len() == 1 && rests.len() > 1)
+        })
     }
-
-    let is_constant = |root| graph.unfolded(root).iter().all(|part| !matches!(graph.expr(*part).op, Op::Value(_)));
-    columns_read(graph, read.scope, read.data, &|kind| match kind {
-        NodeKind::Answer { prompt, text, .. } if is_constant(*prompt) => Some(*text),
-        _ => None,
-    })
 }
 
-fn same_file(graph: &Graph, a: usize, b: usize) -> bool {
-    let a = &graph.data[a];
-    let b = &graph.data[b];
+fn is_same_file(a: &Data, b: &Data) -> bool {
     (&a.path, &a.split, &a.config) == (&b.path, &b.split, &b.config)
 }

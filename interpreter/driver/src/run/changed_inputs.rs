@@ -8,31 +8,40 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
-use rlhf_lang::graph::{Graph, NodeKind, RewardSource, Scope};
+use rlhf_lang::graph::{RewardColumns, RewardSource};
 use rlhf_plan::job::{BEST, EARLIER_BEST, Job};
 use rlhf_reports::{Change, Input, InputKind};
 
+use super::dependencies::Dependencies;
 use super::reporter::Reporter;
 use super::validate::Validated;
 use crate::error::as_warning;
 use crate::run_dir::inputs;
 use crate::run_dir::manifest::Manifest;
 
+const NEW_BASELINE: &str =
+    "the gain counts from the next evaluation; `rlhf run --from` would evaluate a baseline at once";
+
 /// The inputs as they were before a launch.
 #[derive(Default)]
 pub struct LaunchInputs {
     pub current: BTreeSet<Input>,
     /// The difference from the previous launch, until the manifest has it.
-    change: Option<Change>,
-    /// Whether the best checkpoint so far was chosen by another measure, or on other rows.
-    pub restarts_best: bool,
+    change: Change,
+    /// The first evaluation of this launch.
+    next_evaluation: usize,
     /// The checksum of each file of code after the previous iteration, by path.
     latest_digests: BTreeMap<String, String>,
 }
 
 impl LaunchInputs {
-    /// Hashes the inputs, and warns of changed code and configurations.
-    pub fn compare(run: &Validated, job: &Job, manifest: &mut Manifest, reporter: &mut Reporter) -> io::Result<Self> {
+    /// Hashes the inputs, and warns of changed code and configurations. Tells the `job` which stored values they make outdated.
+    pub fn compare(
+        run: &Validated,
+        job: &mut Job,
+        manifest: &mut Manifest,
+        reporter: &mut Reporter,
+    ) -> io::Result<Self> {
         // If the previous launch was killed, the files that its workers imported are not yet in the manifest.
         manifest.record_inputs(job, &BTreeSet::new())?;
         inputs::forget_imports(Path::new(&job.out));
@@ -41,35 +50,60 @@ impl LaunchInputs {
         let current = inputs::current(&run.graph, &run.program.folder, &checkpoints, &manifest.inputs);
         let changed = Input::changed(current.iter().chain(&manifest.inputs));
         changed.iter().filter_map(|input| resumed_warning(input)).for_each(|warning| reporter.diagnostic(warning));
-        let Some(earlier) = run.earlier.as_ref().filter(|_| !changed.is_empty()) else {
+        let Some(earlier) = run.resumed() else {
             return Ok(LaunchInputs { current, ..LaunchInputs::default() });
         };
 
-        let has_new_measure = changed.iter().any(|input| may_change_measure(&run.graph, input));
-        if has_new_measure {
-            reporter.notice(
-                "the gain counts from the next evaluation; `rlhf run --from` would evaluate a baseline at once",
-            );
-        }
-        let has_new_rows = changed.iter().any(|input| is_held_out(&run.graph, input));
-        let restarts_best = (has_new_measure || has_new_rows) && Path::new(&job.out).join(BEST).exists();
-        if restarts_best {
-            reporter.notice(format!(
-                "{BEST} was chosen before this change, so it starts again; that one becomes {EARLIER_BEST}-N"
-            ));
+        // A resumed run keeps the template that it began with.
+        let after_edits = |mut edited: Vec<&Input>| {
+            edited.retain(|input| input.kind != InputKind::Template);
+            Dependencies::after_edits(&run.graph, &run.program.folder, &edited)
+        };
+        let edited_since_state = manifest.edited_since(earlier.iteration, &current);
+        if !edited_since_state.is_empty() {
+            let outdated = after_edits(edited_since_state).compare_stored_values(&mut job.outdated).anew;
+            if !outdated.is_empty() {
+                reporter.notice(format!("these depend on the edited files, and begin anew: {}", outdated.join("; ")));
+            }
         }
 
-        let change = Some(Change {
+        let has_new_measure = !changed.is_empty() && after_edits(changed.clone()).changes_evaluations();
+        if has_new_measure {
+            reporter.notice(NEW_BASELINE);
+        }
+        job.keep.restarts_best = has_new_measure;
+
+        let next_evaluation = earlier.iteration + usize::from(earlier.is_evaluated());
+        let change = Change {
             after_iteration: earlier.iteration,
-            items: changed.into_iter().map(edit_item).collect(),
-            measured_from: has_new_measure.then_some(earlier.iteration + usize::from(earlier.is_evaluated())),
-        });
-        Ok(LaunchInputs { current, change, restarts_best, latest_digests: BTreeMap::new() })
+            items: changed.into_iter().map(Input::edit_item).collect(),
+            measured_from: has_new_measure.then_some(next_evaluation),
+            other_rows_from: None,
+        };
+        Ok(LaunchInputs { current, change, next_evaluation, latest_digests: BTreeMap::new() })
+    }
+
+    /// Notes that the ranks have found other held-out rows than before.
+    pub fn note_other_rows(&mut self, job: &Job, manifest: &Manifest, reporter: &mut Reporter) {
+        self.change.other_rows_from = Some(self.next_evaluation);
+        if self.change.items.is_empty() {
+            self.change.items.push("the held-out rows were edited".into());
+        }
+
+        // An evaluation from before format 8 does not tell whether a row has changed in a cell that only a reward reads.
+        let has_hidden_cells = job.reward_columns.iter().any(|columns| *columns != RewardColumns::default());
+        if !manifest.has_cells_ids
+            && has_hidden_cells
+            && self.change.measured_from.replace(self.next_evaluation).is_none()
+        {
+            reporter.notice(NEW_BASELINE);
+        }
     }
 
     /// Records the inputs, once the ranks have loaded them.
     pub fn record(&mut self, job: &Job, manifest: &mut Manifest) -> io::Result<()> {
-        manifest.change_history.extend(self.change.take());
+        let change = std::mem::take(&mut self.change);
+        manifest.change_history.extend(Some(change).filter(|change| !change.items.is_empty()));
         manifest.record_inputs(job, &self.current)
     }
 
@@ -95,8 +129,10 @@ impl LaunchInputs {
             let help = if !has_commands && inputs::imported(out, folder).contains(code) {
                 "the run keeps the code that it began with, until it is resumed; `rlhf run --from` branches with the new code"
             } else {
-                let measured_from = may_change_measure(&job.graph, code).then_some(iteration);
-                let change = Change { after_iteration: iteration - 1, items: vec![edit_item(code)], measured_from };
+                let dependencies = Dependencies::after_edits(&job.graph, folder, &[code]);
+                let measured_from = dependencies.changes_evaluations().then_some(iteration);
+                let items = vec![code.edit_item()];
+                let change = Change { after_iteration: iteration - 1, items, measured_from, other_rows_from: None };
                 manifest.change_history.push(change);
                 manifest.save(out)?;
                 if measured_from.is_some() && out.join(BEST).exists() {
@@ -113,11 +149,6 @@ impl LaunchInputs {
     }
 }
 
-/// The entry of a changed input in a [`Change`].
-pub fn edit_item(input: &Input) -> String {
-    format!("{input} was edited")
-}
-
 fn resumed_warning(input: &Input) -> Option<Diagnostic> {
     let help = match input.kind {
         InputKind::Code => {
@@ -127,21 +158,4 @@ fn resumed_warning(input: &Input) -> Option<Diagnostic> {
         InputKind::Data | InputKind::Weights | InputKind::Template => return None,
     };
     Some(as_warning(Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help)))
-}
-
-/// Whether evaluations may depend on an input other than their rows. Any reward may import any file.
-fn may_change_measure(graph: &Graph, input: &Input) -> bool {
-    let mut evaluated = graph.dag.order().map(|id| graph.dag.node(id)).filter(|node| node.scope != Scope::Step);
-    match input.kind {
-        InputKind::Code => evaluated
-            .any(|node| matches!(node.kind, NodeKind::Reward { .. } | NodeKind::Generate { with: Some(_), .. })),
-        InputKind::Weights | InputKind::Config => !graph.evals.is_empty(),
-        InputKind::Data | InputKind::Template => false,
-    }
-}
-
-fn is_held_out(graph: &Graph, input: &Input) -> bool {
-    let mut loads = (0..graph.evals.len() as u32).flat_map(|eval| graph.loads(Scope::Eval(eval)));
-    input.kind == InputKind::Data
-        && loads.any(|(data, ..)| inputs::data_name(&graph.data[data.0 as usize]) == input.path)
 }

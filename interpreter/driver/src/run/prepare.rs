@@ -13,6 +13,7 @@ use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
 use rlhf_plan::estimate::search::{is_rule_of_thumb, searched_source};
 use rlhf_plan::flops::PeakFlops;
+use rlhf_plan::inheritance::Inheritance;
 use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, Keep, PLAN, PROGRAM, PlanOrigin, RANKS, RESUME};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
@@ -21,7 +22,6 @@ use rlhf_plan::shape::ModelShape;
 use rlhf_workers::python;
 use serde::Serialize;
 
-use super::branch::second_stage;
 use super::changed_inputs::LaunchInputs;
 use super::device::{self, DeviceChoice};
 use super::placing::{self, Placed, Placing};
@@ -33,7 +33,7 @@ use super::sizing::{self, Sizing};
 use super::supervise::Launch;
 use super::validate::Validated;
 use super::{
-    Request, RunOptions, RunSummary, disk_space, host_memory, keep, machine_inputs, models, plan_line, trackers,
+    Request, RunOptions, RunSummary, disk_space, host_memory, keep, machine_inputs, models, parent, plan_line, trackers,
 };
 use crate::error::has_errors;
 use crate::hardware::gpus;
@@ -129,9 +129,10 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         if let Some(branch) = &validated.branch {
             reporter.notices(branch.write(&job, opened)?);
         }
-        inputs = LaunchInputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
-        reporter.notices(second_stage::notice(&validated, &job, &inputs.current));
-        job.keep.restarts_best = inputs.restarts_best;
+        inputs = LaunchInputs::compare(&validated, &mut job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
+        if validated.resumed().is_none() {
+            parent::compare(&validated, &job, &inputs.current, reporter);
+        }
         write_plan(options, &job, &shapes, &placed).map_err(|e| unwritable(&out, &e))?;
         write_json(&out, FORECAST, &forecast)?;
         forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;
@@ -238,6 +239,8 @@ fn assemble_job(
         skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
         inspect: options.inspect.clone(),
         allows_other_weights: options.allow_other_weights,
+        outdated: Inheritance::default(),
+        reward_columns: rlhf_check::reward_columns(&resolved.graph, &program.folder),
         placement: placement.clone(),
         graph: resolved.graph,
         checkpoints: resolved.checkpoints.iter().map(absolute).collect(),

@@ -224,6 +224,10 @@ impl Launch {
                         (Event::Fallbacks { fallbacks }, Some(manifest)) => {
                             manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone())
                         }
+                        (Event::OtherHeldOutRows, Some(manifest)) => {
+                            self.inputs.note_other_rows(&self.job, manifest, reporter);
+                            Ok(())
+                        }
                         (Event::Ready { .. }, Some(manifest)) if rank == local.first => {
                             self.inputs.record(&self.job, manifest)
                         }

@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::graph::{Data, Graph, Init};
+use rlhf_lang::graph::{Data, DataFormat, Graph, Init, Reward};
 use rlhf_reports::{Input, InputKind};
 use rlhf_workers::reward::IMPORTS;
 use sha2::{Digest, Sha256};
@@ -98,9 +98,29 @@ pub fn with_files<'i>(
     inputs
 }
 
+/// The [`Input::path`] of each file that the source of some rewards names or imports.
+pub fn code_paths(rewards: &[Reward], folder: &Path) -> BTreeSet<String> {
+    let paths = rlhf_check::reward_code(rewards, folder).into_iter().map(|path| relative(&path, folder));
+    paths.map(|path| python_objects::portable(&path).into()).collect()
+}
+
 /// The [`Input::path`] of a dataset.
 pub fn data_name(data: &Data) -> String {
     Vec::from_iter([&data.path].into_iter().chain(&data.config).chain(&data.split).cloned()).join(":")
+}
+
+/// A dataset with the path of its files on this machine; `None` for one of the hub that has not been downloaded.
+pub fn located(data: &Data, folder: &Path) -> Option<Data> {
+    let mut data = data.clone();
+    if data.format == DataFormat::Hf {
+        data.path = hub::local_dataset(&data, folder)?.display().to_string();
+    }
+    Some(data)
+}
+
+/// Whether two datasets name the same side of the same source.
+pub fn is_same_rows(a: &Data, b: &Data) -> bool {
+    data_name(a) == data_name(b) && a.options.part == b.options.part
 }
 
 /// The checksum that a file of code has now, if it exists. `folder` is the program's.

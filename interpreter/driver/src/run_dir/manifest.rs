@@ -52,6 +52,9 @@ pub struct Manifest {
     /// Earlier versions, with which a part of the run was made.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_inputs: BTreeSet<Input>,
+    /// Whether all stored evaluations of the run have `cells_id`, so that their rows can be paired across an edit.
+    #[serde(default)]
+    pub has_cells_ids: bool,
     pub versions: Versions,
     /// The kernels that the latest launch on GPUs replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -163,6 +166,7 @@ impl Manifest {
             fallbacks: None,
             inputs: BTreeSet::new(),
             replaced_inputs: BTreeSet::new(),
+            has_cells_ids: true,
             started: now(),
             resumed: vec![],
             branched_from: None,
@@ -189,6 +193,7 @@ impl Manifest {
         for change in manifest.change_history.iter_mut().filter(|change| change.after_iteration > after_iteration) {
             change.after_iteration = after_iteration;
             change.measured_from = change.measured_from.map(|_| after_iteration + 1);
+            change.other_rows_from = change.other_rows_from.map(|_| after_iteration + 1);
         }
 
         manifest.ended = None;
@@ -214,6 +219,15 @@ impl Manifest {
             self.inputs.insert(input);
         }
         self.save(dir)
+    }
+
+    /// The inputs that differ from those with which the state after `iteration` was made. They have been edited since the latest
+    /// launch, as their `current` versions show, or before a launch that came after that state.
+    pub fn edited_since<'i>(&'i self, iteration: usize, current: &'i BTreeSet<Input>) -> Vec<&'i Input> {
+        let later = self.change_history.iter().filter(|change| change.after_iteration >= iteration);
+        let later_items = BTreeSet::from_iter(later.flat_map(|change| &change.items));
+        let replaced = self.replaced_inputs.iter().filter(|input| later_items.contains(&input.edit_item()));
+        Input::changed(current.iter().chain(&self.inputs).chain(replaced))
     }
 
     /// Records how the run in `dir` ended.

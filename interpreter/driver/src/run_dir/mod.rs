@@ -13,6 +13,7 @@ pub(crate) mod lock;
 mod log_files;
 pub(crate) mod manifest;
 pub mod model_card;
+mod ollama;
 pub mod prompting;
 pub mod resume;
 pub mod saved_model;
@@ -216,8 +217,17 @@ impl RunDir {
 
     /// The length of the run according to its last save.
     fn scheduled_iterations(&self) -> Option<usize> {
-        let state = |folder| self.json::<resume::State>(Path::new(folder).join(job::STATE)).ok();
-        state(job::RESUME).or_else(|| state(job::END_STATE))?.scheduled
+        self.last_state()?.scheduled
+    }
+
+    /// The border of the run's held-out share according to its last save.
+    pub(crate) fn stored_split(&self) -> Option<rlhf_data::Split> {
+        self.last_state()?.split
+    }
+
+    fn last_state(&self) -> Option<resume::State> {
+        let state = |folder| self.json(Path::new(folder).join(job::STATE)).ok();
+        state(job::RESUME).or_else(|| state(job::END_STATE))
     }
 
     pub(crate) fn manifest(&self) -> io::Result<Manifest> {

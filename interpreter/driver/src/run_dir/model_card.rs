@@ -1,39 +1,47 @@
-//! Hugging Face model card: the `README.md` beside a model's weights, with their provenance and metrics.
+//! Hugging Face model card: the `README.md` beside a model's weights, with their provenance and metrics. The files that tell
+//! other programs how to prompt the model are written with it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
 use rlhf_base::secrets::without_credentials;
 use rlhf_base::{disk, files, untrusted};
-use rlhf_checkpoint::files::has_image_processor;
+use rlhf_checkpoint::files::{GENERATION, has_image_processor};
 use rlhf_hub::{RepoId, RepoKind};
-use rlhf_lang::graph::{DataFormat, Graph, ModelId, ModelKind};
+use rlhf_lang::graph::{DataFormat, Graph, ModelId, ModelKind, Per};
 use rlhf_plan::job::METRICS;
 use rlhf_reports::{Phase, Run, Score, short_name, summaries};
 use serde_json::{Value as Json, json};
 
 use super::prompting::Prompting;
 use super::saved_model::SavedModel;
-use super::{RunDir, base_checkpoint};
+use super::{RunDir, base_checkpoint, ollama};
 
 const FILE: &str = "README.md";
 
 /// Last line of a generated card. A card without it is the user's own, and is not overwritten.
 const MARK: &str = "<!-- Written by rlhf. Remove this line to keep your changes. -->\n";
 
-/// Writes the card of a model into `folder`.
-pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
-    let path = folder.join(FILE);
-    if untrusted::read(&path).is_ok_and(|existing| !existing.contains(MARK.trim_end())) {
-        return Ok(());
-    }
+/// The same line in a Modelfile.
+const MODELFILE_MARK: &str = "# Written by rlhf. Remove this line to keep your changes.\n";
 
+/// Writes the card of a model into `folder`, which has a copy of the model, with its `prompting.json` and its Modelfile.
+pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let dir = RunDir::new(&model.run);
     let manifest = dir.manifest()?;
     let unreadable = || io::Error::other("the run's program does not compile");
     let program = dir.program().map_err(|_| unreadable())?;
     let graph = program.compile().graph.ok_or_else(unreadable)?;
+
+    let prompting = Prompting::of(model);
+    if let Some(prompting) = &prompting {
+        prompting.write(folder)?;
+        let is_language_model = matches!(head(model, &graph), Some(ModelKind::Causal { .. })) && !model.is_adapter();
+        if is_language_model && let Some(modelfile) = ollama::modelfile(folder, prompting) {
+            put_unless_edited(&folder.join(ollama::FILE), &modelfile, MODELFILE_MARK)?;
+        }
+    }
 
     let mut run = Run::read("", dir.lines(METRICS), [""; 0]);
     run.history = dir.history();
@@ -53,16 +61,24 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let card = [
         metadata(model, &graph, &program.folder),
         introduction(base.as_deref(), &manifest.program.name, &label),
-        usage(model, &graph).unwrap_or_default(),
+        prompting.map(|prompting| usage(model, &graph, folder, prompting)).unwrap_or_default(),
         metrics_table("Evaluations", &run, Phase::Evaluation),
         table("Benchmarks", &score_columns, scores.iter().map(|cells| cells.iter().map(|c| value(c)).collect())),
         metrics_table("Training", &run, Phase::Training),
         table("Params", &["name", "value"], params.into_iter().map(pair)),
         table("Data", &["name", "source"], data.map(pair)),
         table("Settings", &["name", "value"], settings.into_iter().map(pair)),
-        format!("\n## Program\n\n{}\n{MARK}", fenced("", &without_credentials(&program.text))),
+        format!("\n## Program\n\n{}\n", fenced("", &without_credentials(&program.text))),
     ];
-    disk::put(&path, card.concat().as_bytes())
+    put_unless_edited(&folder.join(FILE), &card.concat(), MARK)
+}
+
+/// Writes a text and its `mark`, unless the file exists without that mark.
+fn put_unless_edited(path: &Path, text: &str, mark: &str) -> io::Result<()> {
+    if untrusted::read(path).is_ok_and(|existing| !existing.contains(mark.trim_end())) {
+        return Ok(());
+    }
+    disk::put(path, [text, mark].concat().as_bytes())
 }
 
 /// Formats the title, and a sentence that names the base model and the program.
@@ -80,35 +96,43 @@ fn introduction(base: Option<&str>, program: &str, label: &str) -> String {
     )
 }
 
-/// Formats an example that prompts a language model as the run did.
-fn usage(model: &SavedModel, graph: &Graph) -> Option<String> {
-    if let ModelKind::Scalar { .. } = head(model, graph)? {
-        return None;
+/// Formats an example that prompts a model as the run did. `folder` has the model's files.
+fn usage(model: &SavedModel, graph: &Graph, folder: &Path, prompting: Prompting) -> String {
+    let lines = match head(model, graph) {
+        Some(ModelKind::Scalar { per: Per::Response, .. }) => scoring_example(model, &prompting),
+        Some(ModelKind::Causal { .. }) => generation_example(model, &prompting),
+        _ => return String::new(),
+    };
+    let note = |caveat: &String| format!("\nNote: {}.\n", literal(&without_credentials(caveat)));
+    let mut notes: String = prompting.caveats.iter().map(note).collect();
+    if folder.join(ollama::FILE).exists() {
+        notes +=
+            "\nFor Ollama, run `ollama create NAME` in this directory. The `Modelfile` has the same prompt format.\n";
     }
-    let prompting = Prompting::of(model)?;
+    format!("\n## Usage\n\nThis prompts the model as its run did:\n\n{}{notes}", fenced("python", &lines.join("\n")))
+}
 
+fn generation_example(model: &SavedModel, prompting: &Prompting) -> Vec<String> {
     let class =
         if has_image_processor(&model.folder()) { "AutoModelForImageTextToText" } else { "AutoModelForCausalLM" };
-    let mut lines = vec![
-        format!("from transformers import {class}, AutoTokenizer\n"),
-        "path = \".\"  # this model's directory, or its id on the Hub".into(),
-        "tokenizer = AutoTokenizer.from_pretrained(path)".into(),
-        format!("model = {class}.from_pretrained(path)\n"),
-    ];
+    let mut lines = loading_lines(
+        format!("from transformers import {class}, AutoTokenizer"),
+        format!("{class}.from_pretrained(path)"),
+    );
+    if model.is_adapter() && model.folder().join(GENERATION).is_file() {
+        lines[0] += ", GenerationConfig";
+        lines.push(
+            "# An adapter gets the end tokens and the sampling settings of its base, unless they are replaced.".into(),
+        );
+        lines.push("model.generation_config = GenerationConfig.from_pretrained(path)".into());
+    }
 
     if prompting.is_plain {
-        lines.push("inputs = tokenizer(\"Your prompt\", return_token_type_ids=False, return_tensors=\"pt\")".into());
+        lines.push("\ninputs = tokenizer(\"Your prompt\", return_token_type_ids=False, return_tensors=\"pt\")".into());
     } else {
-        let turns = prompting.system.iter().map(|text| ("system", text.as_str())).chain([("user", "Your prompt")]);
-        let messages = turns.map(|(role, content)| json!({ "role": role, "content": content }));
-        let mut options = prompting.template_options;
+        let mut options = prompting.template_options.clone();
         options.insert("add_generation_prompt".into(), true.into());
-        lines.extend([
-            format!("messages = {}", python(&messages.collect())),
-            format!("options = {}", python(&json!(options))),
-            "inputs = tokenizer.apply_chat_template(messages, return_dict=True, return_tensors=\"pt\", **options)"
-                .into(),
-        ]);
+        lines.extend(chat_lines(prompting, &[("user", "Your prompt")], &options));
     }
 
     let stop = match &prompting.stop[..] {
@@ -117,13 +141,59 @@ fn usage(model: &SavedModel, graph: &Graph) -> Option<String> {
     };
     lines.push(format!("output = model.generate(**inputs, do_sample=False, max_new_tokens=512{stop})"));
     lines.push("print(tokenizer.decode(output[0, inputs[\"input_ids\"].shape[1]:], skip_special_tokens=True))".into());
+    lines
+}
 
-    let note = |caveat: &String| format!("\nNote: {}.\n", literal(&without_credentials(caveat)));
-    let notes: String = prompting.caveats.iter().map(note).collect();
-    Some(format!(
-        "\n## Usage\n\nThis prompts the model as its run did:\n\n{}{notes}",
-        fenced("python", &lines.join("\n"))
-    ))
+fn scoring_example(model: &SavedModel, prompting: &Prompting) -> Vec<String> {
+    let mut lines = if model.is_adapter() {
+        let imports = "from peft import AutoPeftModelForSequenceClassification\nfrom transformers import AutoTokenizer";
+        let mut lines = loading_lines(
+            imports.into(),
+            "AutoPeftModelForSequenceClassification.from_pretrained(path, num_labels=1)".into(),
+        );
+        lines.push(
+            "# An adapter gets the padding token of its base, which may also be the token that ends a text.".into(),
+        );
+        lines.push("model.config.pad_token_id = tokenizer.pad_token_id".into());
+        lines
+    } else {
+        let class = "AutoModelForSequenceClassification";
+        loading_lines(
+            format!("from transformers import {class}, AutoTokenizer"),
+            format!("{class}.from_pretrained(path)"),
+        )
+    };
+
+    if prompting.is_plain {
+        lines.push("\ntext = \"Your prompt\" + \" The response\" + tokenizer.eos_token".into());
+        lines.push("inputs = tokenizer(text, return_token_type_ids=False, return_tensors=\"pt\")".into());
+    } else {
+        let turns = [("user", "Your prompt"), ("assistant", "The response")];
+        lines.extend(chat_lines(prompting, &turns, &prompting.template_options));
+    }
+    lines.push("print(model(**inputs).logits[0, 0].item())".into());
+    lines
+}
+
+/// The beginning of an example, which defines `tokenizer` and `model`.
+fn loading_lines(imports: String, model: String) -> Vec<String> {
+    vec![
+        imports,
+        "\npath = \".\"  # this model's directory, or its id on the Hub".into(),
+        "tokenizer = AutoTokenizer.from_pretrained(path)".into(),
+        format!("model = {model}"),
+    ]
+}
+
+/// The lines that define `inputs` for the run's system messages and some `turns`, each a role and its text.
+fn chat_lines(prompting: &Prompting, turns: &[(&str, &str)], options: &BTreeMap<String, Json>) -> [String; 3] {
+    let turns = prompting.system.iter().map(|text| ("system", text.as_str())).chain(turns.iter().copied());
+    let messages = turns.map(|(role, content)| json!({ "role": role, "content": content }));
+    [
+        format!("\nmessages = {}", python(&messages.collect())),
+        format!("options = {}", python(&json!(options))),
+        "inputs = tokenizer.apply_chat_template(messages, return_dict=True, return_tensors=\"pt\", **options)".into(),
+    ]
 }
 
 /// Formats a value as a Python literal, without its secrets.
@@ -158,9 +228,7 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let model_name = model.declared_name();
     let datasets = graph.data.iter().filter(|data| data.format == DataFormat::Hf);
     let datasets = BTreeSet::from_iter(datasets.filter_map(|data| on_hub(&data.path, RepoKind::Dataset)));
-    // The folder of an adapter has a suffix after the model's name.
-    let is_adapter = !model.name.ends_with(&model_name);
-    let library = if is_adapter { "peft" } else { "transformers" };
+    let library = if model.is_adapter() { "peft" } else { "transformers" };
     let task = match head(model, graph) {
         Some(ModelKind::Scalar { .. }) => "text-classification",
         _ if has_image_processor(&model.folder()) => "image-text-to-text",

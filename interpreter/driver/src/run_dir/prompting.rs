@@ -1,31 +1,35 @@
-//! `prompting.json`: how a run prompts each of its models, for `rlhf chat` and the model card.
+//! `prompting.json`: how a run prompts each of its models, for `rlhf chat`, the model card and later runs.
 //!
 //! It follows from the graph and from the first rows of the data, which may have system messages of their own, or be
-//! plain text. A run stores it, because the data may be gone by the time the model is used.
+//! plain text. A run stores it, because the data may be gone by the time the model is used. The folder of a saved model has
+//! its own entry, so that a copy of the folder is prompted alike.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 
-use rlhf_base::secrets;
+use rlhf_base::{disk, secrets, untrusted};
 use rlhf_data::{Extent, Row};
 use rlhf_lang::display::abridged;
 use rlhf_lang::graph::{
-    Data, DataFormat, Elem, ExprRef, Graph, ModelId, NodeKind, Op, RolloutId, Scope, Selection, TextOp, TextPrompts,
+    Data, Elem, ExprRef, Graph, ModelId, NodeKind, Op, RolloutId, Scope, Selection, TextOp, TextPrompts,
 };
 use rlhf_text::Conversation;
 use rlhf_text::row::{RowCompiler, Scalar};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::RunDir;
 use super::saved_model::SavedModel;
+use super::{RunDir, inputs};
 
 pub(crate) const FILE: &str = "prompting.json";
 
 /// Characters of a text in the one-line summary, and of a text pattern.
 const SUMMARY_CHARS: usize = 60;
 const PATTERN_CHARS: usize = 400;
+
+const UNREAD_ROWS: &str = "the run's rows cannot be read, and may have had a system message of their own";
 
 /// The parts that all prompts of a model share.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -48,19 +52,39 @@ pub struct Prompting {
 impl Prompting {
     /// Reads how a saved model was prompted. For a run without the record, it is derived from the stored program.
     pub fn of(model: &SavedModel) -> Option<Prompting> {
-        let run = RunDir::new(&model.run);
-        let derive = || Some(Prompting::by_model(&run.graph()?, &run.program().ok()?.folder));
-        run.json(FILE).ok().or_else(derive)?.remove(&model.declared_name())
+        Prompting::of_run(&RunDir::new(&model.run))?.remove(&model.declared_name())
+    }
+
+    /// Reads how the model in a folder was prompted, which may be a part of a run or a copy of one.
+    pub fn of_checkpoint(folder: &Path) -> Option<Prompting> {
+        let recorded = || secrets::from_sealed_json(&untrusted::read(&folder.join(FILE)).ok()?).ok();
+        SavedModel::find(folder).ok().and_then(|model| Prompting::of(&model)).or_else(recorded)
+    }
+
+    /// Reads it for each model that a run has changed, by name.
+    pub(crate) fn of_run(run: &RunDir) -> Option<BTreeMap<String, Prompting>> {
+        run.json(FILE).ok().or_else(|| Some(Prompting::by_model(&run.graph()?, &run.program().ok()?.folder)))
+    }
+
+    /// Derives it for one model of a program, which need not be trained. `folder` is the program's.
+    pub(crate) fn of_model(graph: &Graph, folder: &Path, model: ModelId) -> Option<Prompting> {
+        PromptReader::new(graph, folder).call(main_call(graph, model)?)
+    }
+
+    /// Whether the rows that it follows from could be read.
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.caveats.contains(UNREAD_ROWS)
+    }
+
+    /// Writes the record into the folder of a model. Such a folder is made to be passed on, so secrets are masked.
+    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
+        let masked = secrets::in_strings(serde_json::json!(self), &secrets::mask);
+        disk::put(&folder.join(FILE), format!("{masked:#}\n").as_bytes())
     }
 
     /// Derives it for each model that a program changes, by name. `folder` is the program's.
     pub(crate) fn by_model(graph: &Graph, folder: &Path) -> BTreeMap<String, Prompting> {
-        let reader = PromptReader {
-            graph,
-            folder,
-            compiler: RowCompiler::new(graph),
-            heads: vec![OnceCell::new(); graph.data.len()],
-        };
+        let reader = PromptReader::new(graph, folder);
         let entry = |kind: &NodeKind| {
             let model = kind.changes()?;
             let prompted = if let NodeKind::EmaUpdate { toward, .. } = kind { *toward } else { model };
@@ -113,7 +137,7 @@ fn varying(part: &str) -> String {
 }
 
 /// The call whose prompts represent a model. An evaluation's comes first, since training may add hints. A model that
-/// never samples is represented by the responses that it is trained on.
+/// never samples is represented by the responses that it is trained on, or else by those that it scores.
 fn main_call(graph: &Graph, model: ModelId) -> Option<&NodeKind> {
     let nodes = graph.dag.order().map(|id| graph.dag.node(id));
     let sampling = nodes.filter(|node| match node.kind {
@@ -122,8 +146,9 @@ fn main_call(graph: &Graph, model: ModelId) -> Option<&NodeKind> {
     });
 
     sampling.min_by_key(|node| node.scope == Scope::Step).map(|node| &node.kind).or_else(|| {
-        let mut passes = graph.kinds().filter(|kind| kind.changes() == Some(model)).flat_map(NodeKind::forwards);
-        prompting_call(graph, passes.next()?.rollout)
+        let trained = graph.kinds().filter(|kind| kind.changes() == Some(model)).flat_map(NodeKind::forwards);
+        let scored = graph.kinds().flat_map(NodeKind::forwards).filter(|forward| forward.model == model);
+        prompting_call(graph, trained.chain(scored).next()?.rollout)
     })
 }
 
@@ -146,7 +171,16 @@ struct PromptReader<'g> {
     heads: Vec<OnceCell<Vec<Row>>>,
 }
 
-impl PromptReader<'_> {
+impl<'g> PromptReader<'g> {
+    fn new(graph: &'g Graph, folder: &'g Path) -> Self {
+        PromptReader {
+            graph,
+            folder,
+            compiler: RowCompiler::new(graph),
+            heads: vec![OnceCell::new(); graph.data.len()],
+        }
+    }
+
     fn call(&self, call: &NodeKind) -> Option<Prompting> {
         let (NodeKind::Generate { prompt, chat, .. }
         | NodeKind::Answer { prompt, chat, .. }
@@ -210,10 +244,9 @@ impl PromptReader<'_> {
         });
         of_rows.reduce(Prompting::shared_with).unwrap_or_else(|| {
             let form = self.compiler.compile(e).data().and_then(|data| self.graph.data[data].options.trl);
-            let caveat = "the run's rows cannot be read, and may have had a system message of their own";
             match form {
                 Some(TextPrompts::Plain) => Prompting { is_plain: true, ..Prompting::default() },
-                _ => Prompting { caveats: [caveat.into()].into(), ..Prompting::default() },
+                _ => Prompting { caveats: [UNREAD_ROWS.into()].into(), ..Prompting::default() },
             }
         })
     }
@@ -241,10 +274,7 @@ impl PromptReader<'_> {
 
 /// The first rows of a dataset that is on this machine.
 fn head(data: &Data, folder: &Path) -> Option<Vec<Row>> {
-    let mut data = data.clone();
-    if data.format == DataFormat::Hf {
-        data.path = rlhf_hub::local_dataset(&data, folder)?.display().to_string();
-    }
+    let data = inputs::located(data, folder)?;
     Some(rlhf_data::read_files(&rlhf_data::data_files(&data, folder).ok()?, Extent::Head).ok()?.rows)
 }
 

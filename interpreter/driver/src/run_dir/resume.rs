@@ -4,6 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rlhf_base::save_index::{SaveIndex, damaged};
 use rlhf_base::{eval_rows, untrusted};
+use rlhf_data::Split;
 use rlhf_lang::graph::{Const, Graph, Schedule};
 use rlhf_plan::job::{
     END_STATE, JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES, STAGING, STATE,
@@ -53,6 +54,7 @@ pub(super) struct State {
     iteration: usize,
     evaluated: bool,
     pub scheduled: Option<usize>,
+    pub split: Option<Split>,
     #[serde(default)]
     exported_models: Vec<String>,
     inheritance: Option<IgnoredAny>,

@@ -99,6 +99,11 @@ impl SavedModel {
         name.strip_suffix("-adapter").unwrap_or(&name).into()
     }
 
+    /// Whether the folder has only the model's adapters, and so a suffix after the model's name.
+    pub(super) fn is_adapter(&self) -> bool {
+        !self.name.ends_with(self.declared_name())
+    }
+
     /// Describes the model: `policy after iteration 30`.
     pub fn label(&self) -> String {
         let after = self.iteration.map(|n| format!(" after iteration {n}"));

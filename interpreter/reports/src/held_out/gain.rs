@@ -50,7 +50,9 @@ impl<'a> Pair<'a> {
     /// Pairs rows by their content, since a resumed run may read an edited file. Copies are paired in their order, and merged.
     pub fn all(name: &str, direction: Option<Direction>, [before, after]: [&[&'a EvalRow]; 2]) -> Vec<Pair<'a>> {
         let has_row_ids = before.iter().all(|row| row.row_id.is_some());
-        let key = |row: &EvalRow| (row.prompt_id, row.row_id.filter(|_| has_row_ids));
+        let has_cells_ids = before.iter().all(|row| row.cells_id.is_some());
+        let key =
+            |row: &EvalRow| (row.prompt_id, row.row_id.filter(|_| has_row_ids), row.cells_id.filter(|_| has_cells_ids));
         let mut earlier = HashMap::<_, Vec<&EvalRow>>::new();
         for row in before.iter().rev() {
             earlier.entry(key(row)).or_default().push(row);

@@ -72,7 +72,7 @@ impl HeldOut {
     pub fn read(run: &Run, stored: &[usize], read: impl Fn(usize) -> String) -> HeldOut {
         // `eval` blocks may run at different intervals, so each metric has its own first and last evaluation.
         let with_ends = |(name, _): (String, _)| {
-            let logged = run.comparable(Phase::Evaluation).iter().filter(|report| report.metrics.contains_key(&name));
+            let logged = run.paired_evaluations().iter().filter(|report| report.metrics.contains_key(&name));
             let iterations =
                 Vec::from_iter(logged.map(|report| report.iteration).filter(|iteration| stored.contains(iteration)));
             Some((name, [*iterations.first()?, *iterations.last()?]))

@@ -104,7 +104,7 @@ fn stall_is_judged_without_the_iterations_before_a_change() {
         _ => 1.0,
     };
     let steps = (1..=30).map(|at| iteration(at, &Vec::from_iter((0..32).map(|response| reward(at, response))), 8));
-    let change = Change { after_iteration: 10, items: vec![], measured_from: None };
+    let change = Change { after_iteration: 10, ..Change::default() };
     let history = History { changes: vec![change], ..History::default() };
     let warning = serde_json::json!({ "iteration": 15, "level": "warning", "code": "R405", "message": "" });
     let warning: RunDiagnostic = serde_json::from_value(warning).expect("it is a diagnostic");

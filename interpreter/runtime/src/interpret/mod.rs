@@ -303,7 +303,7 @@ impl Rank<'_> {
             self.watchdog.stop().reaches(iteration + 1)?;
 
             let start = Instant::now();
-            let rows = self.schedule.eval_rows(index);
+            let rows = self.setup.eval_rows(index);
             let mut frame = self.schedule.frame(iteration, rows)?;
             let scope = Scope::Eval(index as u32);
             self.run_list(&self.setup.program.evals[index], scope, &mut frame)?;

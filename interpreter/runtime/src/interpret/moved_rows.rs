@@ -1,8 +1,8 @@
-//! Carries the states and pools of single rows over an edit of their dataset.
+//! Carries the states of rows and the entries of pools over an edit of their dataset.
 
 use std::rc::Rc;
 
-use rlhf_graph::{Scope, StateId};
+use rlhf_graph::{Append, DataId, NodeKind, Scope, StateId};
 
 use super::schedule::Schedule;
 use crate::fault::Result;
@@ -23,8 +23,13 @@ impl Schedule<'_> {
                 stored.states.insert(id, value);
             }
 
-            let pools =
-                stored.pools.iter_mut().filter(|(pool, _)| graph.pool(**pool).and_then(|pool| pool.per) == Some(data));
+            // An entry was computed from the cells of its row, so it goes when that row is changed or removed.
+            let is_filled_from_rows = |pool: DataId| {
+                let is_from_rows = |append: &Append| append.data == pool && graph.origin(append.axes[0]) == axis;
+                graph.pool(pool).and_then(|pool| pool.per) == Some(data)
+                    || graph.kinds().any(|kind| matches!(kind, NodeKind::Append(append) if is_from_rows(append)))
+            };
+            let pools = stored.pools.iter_mut().filter(|(pool, _)| is_filled_from_rows(**pool));
             for (_, pool) in pools {
                 pool.0.retain(|_, entry| {
                     let Some(row) = moved.get(entry.source).copied().flatten() else { return false };

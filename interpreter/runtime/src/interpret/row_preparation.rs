@@ -15,6 +15,7 @@ use super::row_filter::FixedConditions;
 use crate::data::{Epochs, Order, RowFilter};
 use crate::events;
 use crate::fault::{Fault, Result};
+use crate::frame::BatchRows;
 use crate::save::{ResumeState, StoredRows};
 use crate::setup::Setup;
 
@@ -43,17 +44,32 @@ impl ProgressLines {
     }
 }
 
+/// The identities of rows as the resumed state would have computed them, for the datasets whose rewards read other columns now.
+pub(super) type FormerIdentities = BTreeMap<DataId, Vec<u64>>;
+
 /// Reads all datasets, and shows their rows to the `review`.
-pub(super) fn read_tables(job: &Job, resumed: &ResumeState, mut review: Option<&mut RowReview>) -> Result<Vec<Table>> {
+pub(super) fn read_tables(
+    job: &Job,
+    resumed: &ResumeState,
+    mut review: Option<&mut RowReview>,
+) -> Result<(Vec<Table>, FormerIdentities)> {
     // With the held-out rows first, the review needs no memory for a training row.
     let mut datasets = Vec::from_iter(job.graph.data.iter().enumerate());
     datasets.sort_by_key(|(index, _)| job.graph.loads(Scope::Step).any(|(data, ..)| data.0 as usize == *index));
 
     let mut progress = ProgressLines::new();
     let mut tables = BTreeMap::new();
+    let mut former_identities = FormerIdentities::new();
     for (index, data) in datasets {
+        let columns = job.reward_columns.get(index).cloned().unwrap_or_default();
+        let former_columns = resumed.reward_columns.get(&data.name);
+        let has_other_columns = job.resume.is_some() && former_columns != Some(&columns);
+
         let mut rows: usize = 0;
         let mut observe = |row: &Row| {
+            if has_other_columns {
+                former_identities.entry(DataId(index as u32)).or_default().push(row.identity(data, former_columns));
+            }
             let Some(review) = &mut review else { return };
             review.observe(index, row);
             rows += 1;
@@ -66,16 +82,22 @@ pub(super) fn read_tables(job: &Job, resumed: &ResumeState, mut review: Option<&
             Path::new(&job.base),
             Path::new(&job.out),
             resumed.split.as_ref(),
+            &columns,
             &mut observe,
         );
         tables.insert(index, table.map_err(Fault::from));
     }
-    tables.into_values().collect()
+    Ok((tables.into_values().collect::<Result<_>>()?, former_identities))
 }
 
 impl Setup<'_> {
     /// Arranges the step's rows in epochs, and sets the length of the run. Collective over `ranks`, if there are several.
-    pub fn prepare_rows(&mut self, resumed: &ResumeState, ranks: Option<&dyn Group>) -> Result<()> {
+    pub(super) fn prepare_rows(
+        &mut self,
+        resumed: &ResumeState,
+        former_identities: FormerIdentities,
+        ranks: Option<&dyn Group>,
+    ) -> Result<()> {
         let graph = self.graph;
         let loads = graph.loads(Scope::Step).enumerate().filter(|(_, (data, ..))| graph.pool(*data).is_none());
         for (position, (data, axis, condition)) in loads {
@@ -93,11 +115,30 @@ impl Setup<'_> {
             let rows = self.tables[data.0 as usize].rows();
             self.epochs.insert(data, Epochs::new(order, rows, graph.most(axis).unwrap_or(1), filter));
         }
-        self.follow_edits(resumed)?;
+        self.follow_edits(resumed, &former_identities)?;
+        self.held_out_digest =
+            (0..graph.evals.len()).map(|eval| self.evaluated_digest(eval)).fold(0, u64::wrapping_add);
 
         self.scheduled = self.scheduled_iterations();
         self.last = self.scheduled.min(self.job.iterations.unwrap_or(usize::MAX));
         Ok(())
+    }
+
+    /// The rows of an evaluation: all of its dataset, the first `n` of `[B: n]`, or a sample; each once per `eval_samples`.
+    pub fn eval_rows(&self, index: usize) -> BatchRows {
+        let graph = self.graph;
+        let eval = &graph.evals[index];
+        let rows = |data: DataId, axis| {
+            let table = &self.tables[data.0 as usize];
+            let count = graph.most(axis).map_or(table.rows(), |size| table.rows().min(size / eval.copies()));
+            let chosen = if eval.draws_rows && !graph.data[data.0 as usize].options.predates_identities {
+                table.sources.sample(&table.digests, count)
+            } else {
+                (0..count).collect()
+            };
+            chosen.into_iter().flat_map(|row| std::iter::repeat_n(row, eval.copies())).collect()
+        };
+        graph.loads(Scope::Eval(index as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
     }
 
     /// Whether the rows of each iteration follow from a dataset's epochs alone.
@@ -108,6 +149,15 @@ impl Setup<'_> {
         let is_refilled = |axis| graph.refill.is_some_and(|refill| refill.rows == axis && refill.rounds > 1);
         let mut axes = graph.loads(Scope::Step).filter(|(loaded, ..)| *loaded == data).map(|(_, axis, _)| axis);
         !is_filtered_later && axes.all(|axis| graph.priority(axis).is_none() && !is_refilled(axis))
+    }
+
+    /// The sum of the identities of an evaluation's rows.
+    fn evaluated_digest(&self, eval: usize) -> u64 {
+        let rows = self.eval_rows(eval);
+        let identities = self.graph.loads(Scope::Eval(eval as u32)).flat_map(|(data, axis, _)| {
+            rows[&axis].iter().map(move |row| self.tables[data.0 as usize].identities[*row])
+        });
+        identities.fold(0, u64::wrapping_add)
     }
 
     fn scheduled_iterations(&self) -> usize {
@@ -121,7 +171,7 @@ impl Setup<'_> {
     }
 
     /// Finds the rows of the resumed state in the datasets as they are now.
-    fn follow_edits(&mut self, resumed: &ResumeState) -> Result<()> {
+    fn follow_edits(&mut self, resumed: &ResumeState, former_identities: &FormerIdentities) -> Result<()> {
         let stored = StoredRows::open(self.job)?;
         for (data, axis, _) in self.graph.loads(Scope::Step) {
             let (Some(epochs), Some(reading)) = (self.epochs.get_mut(&data), RowReading::of(self.graph, data)) else {
@@ -129,14 +179,17 @@ impl Setup<'_> {
             };
             let name = &self.graph.data[data.0 as usize].name;
             let table = &self.tables[data.0 as usize];
+            let current = former_identities.get(&data).unwrap_or(&table.identities);
 
             let mut former_digests = None;
             if self.anew.contains(name) {
                 former_digests = Some(vec![]);
             } else if let Some(stored) = &stored {
                 epochs.edited = stored.edited_epoch(name)?;
-                if resumed.data.get(data.0 as usize).is_some_and(|checksum| !table.has_checksum(*checksum)) {
-                    former_digests = stored.digests(name)?;
+                let is_edited =
+                    resumed.data.get(data.0 as usize).is_some_and(|checksum| !table.has_checksum(*checksum));
+                if is_edited || !table.has_complete_checksum() {
+                    former_digests = stored.digests(name)?.filter(|digests| is_edited || digests != current);
                 }
             }
             let former_reading = resumed.former_reading(name);
@@ -144,9 +197,9 @@ impl Setup<'_> {
                 continue;
             }
 
-            let digests = former_digests.as_ref().unwrap_or(&table.digests);
-            let moved = rlhf_data::matching_rows(digests, &table.digests);
-            if (*digests != *table.digests || former_reading.is_some()) && self.graph.priority(axis).is_none() {
+            let digests = former_digests.as_ref().unwrap_or(current);
+            let moved = rlhf_data::matching_rows(digests, current);
+            if (digests != current || former_reading.is_some()) && self.graph.priority(axis).is_none() {
                 let RowReading { position, batch, is_filtered, order } = former_reading.unwrap_or(reading);
                 let filter = if is_filtered { RowFilter::AtRunTime(vec![]) } else { RowFilter::None };
                 let former = Epochs::new(seeded(order, self.job.seed, position), digests.len(), batch, filter);

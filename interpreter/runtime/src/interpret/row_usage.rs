@@ -20,7 +20,14 @@ use crate::fault::Fault;
 pub(super) enum RowUsage {
     Unread,
     Filtered,
-    Used,
+    /// The number of batches that have had the row.
+    Used(u16),
+}
+
+impl RowUsage {
+    fn uses(self) -> u16 {
+        if let RowUsage::Used(times) = self { times } else { 0 }
+    }
 }
 
 impl Schedule<'_> {
@@ -62,7 +69,7 @@ impl Schedule<'_> {
                 continue;
             }
 
-            let rows = &self.eval_rows(index)[&axis];
+            let rows = &self.setup.eval_rows(index)[&axis];
             let name = &graph.data[data.0 as usize].name;
             let mut text =
                 format!("held  {} of {} of `{name}`", rows.len() / eval.copies(), count(table.rows(), "row"));
@@ -113,9 +120,14 @@ impl Schedule<'_> {
             let Some(rows) = usage.get(&data) else { continue };
             let number_of = |wanted: RowUsage| rows.iter().filter(|row| **row == wanted).count();
 
-            let mut text = format!("data  used {}", self.share_of_rows(data, number_of(RowUsage::Used)));
+            let uses = || rows.iter().map(|row| usize::from(row.uses())).filter(|times| *times > 0);
+
+            let mut text = format!("data  used {}", self.share_of_rows(data, uses().count()));
             if done > 0 {
                 text += &format!(" after iteration {done}");
+            }
+            if let Some(most) = uses().max().filter(|most| *most > 1) {
+                text += &format!(", each up to {most} times ({} in all)", uses().sum::<usize>());
             }
             for (reason, rows) in [
                 ("held out", self.setup.tables[data.0 as usize].rows_on_other_side()),
@@ -152,7 +164,10 @@ impl Schedule<'_> {
             let unread = || (0..self.setup.tables[data.0 as usize].rows()).map(initial).collect();
             let mut datasets = self.row_usage.borrow_mut();
             let rows = datasets.entry(data).or_insert_with(unread);
-            rows[row] = rows[row].max(usage);
+            rows[row] = match usage {
+                RowUsage::Used(times) => RowUsage::Used(rows[row].uses().saturating_add(times)),
+                _ => rows[row].max(usage),
+            };
         }
     }
 
@@ -183,6 +198,10 @@ impl Schedule<'_> {
         let mut text = format!("data  {bound}{share}, in {} of {batch}", count(iterations, "iteration"));
         if uncounted > 0 {
             text += &format!(" after iteration {done}");
+        }
+        let rounds = self.rounds(load);
+        if rounds > 1 && matches!(self.setup.graph.schedule, rlhf_graph::Schedule::Epochs(_)) {
+            text += &format!("; with {rounds} rounds, an epoch reads each row up to {rounds} times");
         }
 
         if table.rows_on_other_side() > 0 {

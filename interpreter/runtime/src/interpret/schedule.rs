@@ -102,7 +102,7 @@ impl<'a> Schedule<'a> {
 
         let graph = self.setup.graph;
         for (data, axis, _) in graph.loads(Scope::Step) {
-            frame.rows[&axis].iter().for_each(|row| self.record_usage(data, *row, RowUsage::Used));
+            frame.rows[&axis].iter().for_each(|row| self.record_usage(data, *row, RowUsage::Used(1)));
         }
 
         let staleness = graph.dag.order().map(|id| graph.staleness(graph.dag.node(id)).oldest).max().unwrap_or(0);
@@ -279,23 +279,6 @@ impl<'a> Schedule<'a> {
         };
         *cursor += rows_read;
         Ok(rows)
-    }
-
-    /// The rows of an evaluation: all of its dataset, the first `n` of `[B: n]`, or a sample; each once per `eval_samples`.
-    pub fn eval_rows(&self, index: usize) -> BatchRows {
-        let graph = self.setup.graph;
-        let eval = &graph.evals[index];
-        let rows = |data: DataId, axis| {
-            let table = &self.setup.tables[data.0 as usize];
-            let count = graph.most(axis).map_or(table.rows(), |size| table.rows().min(size / eval.copies()));
-            let chosen = if eval.draws_rows && !graph.data[data.0 as usize].options.predates_identities {
-                table.sources.sample(&table.digests, count)
-            } else {
-                (0..count).collect()
-            };
-            chosen.into_iter().flat_map(|row| std::iter::repeat_n(row, eval.copies())).collect()
-        };
-        graph.loads(Scope::Eval(index as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
     }
 
     /// D314 if a dataset is smaller than a batch. With `epochs:` its rows are repeated, and the check has warned of that.

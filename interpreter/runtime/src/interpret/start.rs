@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rlhf_data::RowReview;
 use rlhf_graph::{ExprRef, ModelId, NodeId, NodeKind};
-use rlhf_plan::job::Job;
+use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::RankProgram;
 use rlhf_text::TextOrChatRef;
 use tch::Device;
@@ -21,14 +21,14 @@ use crate::expr::values_read;
 use crate::fault::{Fault, Result};
 use crate::guards::Guards;
 use crate::ranks::rendezvous::{Machines, Meeting};
-use crate::ranks::{Communicator, Restore, WeightCopies, agreement, same_inputs, sizing};
+use crate::ranks::{Communicator, Restore, WeightCopies, agreement, broadcast_json, same_inputs, sizing};
 use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, StartingRewards};
 use crate::save::{ResumeState, RunLogs, Saver, Writers};
 use crate::setup::Setup;
 use crate::timeline::Timeline;
 use crate::train::Trainer;
 use crate::watchdog::Watchdog;
-use crate::{device, doctor};
+use crate::{device, doctor, events};
 
 /// Rows of a dataset whose prompts are measured before the run; later ones are checked when they come.
 const CHECKED_ROWS: usize = 4096;
@@ -45,13 +45,18 @@ impl<'a> Rank<'a> {
         let device = meeting.device;
         let mut machines = meeting.machines.clone();
 
-        let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
+        let mut resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
         let mut template_time = job.template_time;
+        let mut outdated = job.outdated.clone();
         let all_ranks = (world.size() > 1).then(|| world.group(&Vec::from_iter(0..world.size()))).transpose()?;
         if let Some(ranks) = all_ranks.as_deref() {
             agreement::check_same_job(job, &resumed, ranks, &meeting.hosts)?;
             template_time = agreement::template_time(job, ranks)?;
+            if job.resume.is_some() {
+                outdated = broadcast_json(ranks, vec![outdated])?.remove(0);
+            }
         }
+        resumed.discard(&outdated);
         doctor::choose_kernels(job, &meeting)?;
         let writers = Arc::new(Writers::connect(job, &*world)?);
 
@@ -76,14 +81,12 @@ impl<'a> Rank<'a> {
         let mut rewards = StartingRewards::new(job, world.rank());
 
         let mut review = (world.rank() == 0).then(|| RowReview::new(&job.graph));
-        let tables = read_tables(job, &resumed, review.as_mut())?;
+        let (tables, former_identities) = read_tables(job, &resumed, review.as_mut())?;
         let mut setup = Setup::load(job, program, world.size(), device, template_time, tables)?;
-        if let Some(inheritance) = &resumed.inheritance {
-            setup.branched_after = Some(resumed.iteration);
-            setup.anew.clone_from(&inheritance.anew);
-        }
+        setup.branched_after = resumed.inheritance.as_ref().map(|_| resumed.iteration);
+        setup.anew.clone_from(&resumed.anew);
         // Fake peers would do none of the work.
-        setup.prepare_rows(&resumed, all_ranks.filter(|_| job.only_rank.is_none()).as_deref())?;
+        setup.prepare_rows(&resumed, former_identities, all_ranks.filter(|_| job.only_rank.is_none()).as_deref())?;
         review.map_or(Ok(()), |review| setup.review_rows(review))?;
         let setup = &*slot.insert(setup);
         let environments = Environments::start(job, setup.rank)?;
@@ -140,7 +143,13 @@ impl<'a> Rank<'a> {
         let rewards = rewards.join(job, comm.all())?;
         same_inputs::check_imports(job, comm.all(), &meeting.hosts)?;
         // Only now is it certain that changed code will run.
-        writers.restart_best()?;
+        let has_other_rows = saver.has_other_held_out_rows();
+        if has_other_rows || job.keep.restarts_best {
+            writers.restart_best()?;
+        }
+        if has_other_rows && setup.rank == 0 {
+            events::emit(Event::OtherHeldOutRows);
+        }
         Ok(Rank {
             tokens: TokenTally::new(setup.graph),
             rewards: Rewards::new(setup, rewards),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_graph::{DataId, Init, ModelId, ModelKind};
+use rlhf_graph::{DataId, Init, ModelId, ModelKind, Scope};
 use rlhf_plan::job::Event;
 use rlhf_workers::process::UserCode;
 
@@ -38,7 +38,23 @@ impl Saver<'_> {
     /// The datasets whose rows differ from those of the resumed state.
     pub(super) fn changed_data(&self) -> Vec<DataId> {
         let tables = (0..).map(DataId).zip(&self.setup.tables).zip(&self.resumed.data);
-        tables.filter(|((_, table), before)| !table.has_checksum(**before)).map(|((id, _), _)| id).collect()
+        let has_moved_rows = |id| self.setup.moved_rows.contains_key(&id) && !self.setup.has_same_rows(id);
+        let changed = tables.filter(|((id, table), before)| !table.has_checksum(**before) || has_moved_rows(*id));
+        changed.map(|((id, _), _)| id).collect()
+    }
+
+    /// Whether the evaluations of a resumed run read other rows than before. A branch begins with a baseline of its own.
+    pub fn has_other_held_out_rows(&self) -> bool {
+        let graph = self.setup.graph;
+        match self.resumed.held_out {
+            _ if self.resumed.inheritance.is_some() => false,
+            Some(digest) => digest != self.setup.held_out_digest,
+            None => {
+                let changed = self.changed_data();
+                let mut loads = (0..graph.evals.len() as u32).flat_map(|eval| graph.loads(Scope::Eval(eval)));
+                loads.any(|(data, ..)| changed.contains(&data))
+            }
+        }
     }
 
     /// Warns of changed data and reward code, and refuses changed weights unless the job allows them.
@@ -105,15 +121,21 @@ impl Saver<'_> {
             Some(moved) => {
                 let remaining = moved.iter().flatten().count();
                 let added = self.setup.tables[data.0 as usize].rows() - remaining;
+                let has_pool = self.setup.graph.data.iter().any(|data| data.pool.is_some());
+                let pools = if has_pool && remaining < moved.len() {
+                    "; pools lose the entries of the removed rows"
+                } else {
+                    ""
+                };
                 format!(
-                    "{} removed and {added} added; the others keep their state, and whether this epoch has used them",
+                    "{} removed and {added} added; the others keep their state, and whether this epoch has used them{pools}",
                     moved.len() - remaining
                 )
             }
             None if self.setup.epochs.contains_key(&data) => {
                 "an earlier version saved only their positions, so this epoch may repeat some and miss others".into()
             }
-            None => "a gain counts the prompts that both evaluations have".into(),
+            None => "a gain counts only the rows that have not changed".into(),
         }
     }
 }

@@ -7,13 +7,13 @@
 //! state has either the rollout that it has already sampled for the next iteration, or the late weights with which to
 //! sample it.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::Path;
 
 use rlhf_base::save_index::SaveIndex;
 use rlhf_data::{Split, Table};
 use rlhf_formats::versions;
-use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, Scope, StateId};
+use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, RewardColumns, Scope, StateId};
 use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
@@ -47,6 +47,11 @@ pub struct ResumeState {
     /// The border of a held-out share. Since format 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split: Option<Split>,
+    /// The undeclared columns that the stored identities of rows cover, by dataset. Since format 8.
+    #[serde(default)]
+    pub reward_columns: BTreeMap<String, RewardColumns>,
+    /// A digest of the rows that the evaluations read. Since format 8.
+    pub held_out: Option<u64>,
     /// Checksums of the Python files of rewards and environments, by the names of these. Since format 5 the manifest has them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scripts: BTreeMap<String, u32>,
@@ -75,6 +80,11 @@ pub struct ResumeState {
     /// Present in the first state of a branch, which is its parent's in that state's format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inheritance: Option<Inheritance>,
+    /// The names of the items that [`ResumeState::discard`] has dropped, and whether it has dropped the responses in flight.
+    #[serde(skip)]
+    pub anew: BTreeSet<String>,
+    #[serde(skip)]
+    resamples: bool,
 }
 
 /// The part of the state that only some ranks know, by the name of a model or a call.
@@ -164,7 +174,9 @@ impl ResumeState {
         } else if !(2..=versions::RESUME_STATE).contains(&state.format_version) {
             return Err(unreadable("another version of rlhf wrote it".into()));
         }
-        state.drop_uninherited();
+        if let Some(inheritance) = state.inheritance.clone() {
+            state.discard(&inheritance);
+        }
         Ok(state)
     }
 
@@ -173,12 +185,10 @@ impl ResumeState {
         self.inheritance.as_ref()?.former_readings.get(dataset).copied()
     }
 
-    fn resamples(&self) -> bool {
-        self.inheritance.as_ref().is_some_and(|inheritance| inheritance.resamples)
-    }
-
-    fn drop_uninherited(&mut self) {
-        let Some(inheritance) = &self.inheritance else { return };
+    /// Drops the parts that do not carry over.
+    pub fn discard(&mut self, inheritance: &Inheritance) {
+        self.anew.extend(inheritance.anew.iter().cloned());
+        self.resamples |= inheritance.resamples;
         if inheritance.resamples {
             self.cursors = self.cursors.keys().map(|name| (name.clone(), self.cursor_before_queue(name))).collect();
             self.queues.clear();
@@ -247,13 +257,17 @@ impl Saver<'_> {
             queues: position.queues.clone(),
             data: self.setup.tables.iter().map(Table::checksum).collect(),
             split: self.setup.tables.iter().find_map(|table| table.split.clone()),
-            scripts: BTreeMap::new(),
+            reward_columns: graph
+                .data
+                .iter()
+                .map(|data| data.name.clone())
+                .zip(self.setup.job.reward_columns.clone())
+                .collect(),
+            held_out: Some(self.setup.held_out_digest),
             weights: self.weights.clone(),
             states: states.collect::<Result<_>>()?,
-            shards: vec![],
-            exported_models: vec![],
-            inheritance: None,
             rollouts: rollouts.iter().map(|node| graph.dag.node(NodeId(*node)).name.clone()).collect(),
+            ..ResumeState::default()
         })
     }
 
@@ -297,8 +311,12 @@ impl Saver<'_> {
         for node in graph.dag.order().filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0) {
             // Unlike a prompt, the arguments of a stored episode cannot be compared with its new row.
             let has_episodes = matches!(graph.dag.node(node).kind, NodeKind::Generate { with: Some(_), .. });
-            let is_outdated = has_episodes && graph.loads(Scope::Step).any(|(data, ..)| changed_data.contains(&data));
-            if copies.part(copies.id(node)?).is_some() && !is_outdated && !self.resumed.resamples() {
+            let has_other_cells = |data: DataId| {
+                changed_data.contains(&data)
+                    && (!self.setup.has_same_rows(data) || self.setup.tables[data.0 as usize].has_images())
+            };
+            let is_outdated = has_episodes && graph.loads(Scope::Step).any(|(data, ..)| has_other_cells(data));
+            if copies.part(copies.id(node)?).is_some() && !is_outdated && !self.resumed.resamples {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
@@ -352,7 +370,7 @@ impl Saver<'_> {
 
         let LocalCopy { model, optimizer, average, interim } = local;
         let has_late_weights =
-            !self.resumed.resamples() && self.late_copies(&self.resumed_rollouts()).contains_key(&copy.model);
+            !self.resumed.resamples && self.late_copies(&self.resumed_rollouts()).contains_key(&copy.model);
         if copy.late {
             if self.resumed.format_version == 1 && has_late_weights && model.adapters().is_some() {
                 let merged = interim.insert(Model::blank(&config, model.dtype(), part)?);

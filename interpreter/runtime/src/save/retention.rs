@@ -6,11 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, untrusted};
-use rlhf_plan::job::{BEST, Criterion, EARLIER_BEST, Job, KEPT, Keep, METRICS, Report, SCORE};
+use rlhf_plan::job::{BEST, Criterion, EARLIER_BEST, Event, Job, KEPT, Keep, METRICS, Report, SCORE};
 use serde::{Deserialize, Serialize};
 
 use super::directory::write_whole;
 use super::export::write_json;
+use crate::events;
 use crate::fault::Result;
 
 /// Decides which saves of a run stay.
@@ -65,11 +66,14 @@ impl Retention {
         }
     }
 
-    /// Renames the best checkpoint so far, if the job cannot compare it with later ones.
+    /// Renames the best checkpoint so far, since it cannot be compared with later ones.
     pub fn restart_best(&self) -> Result<()> {
         let best = self.out.join(BEST);
-        if self.keep.restarts_best && best.exists() {
+        if best.exists() {
             fs::rename(best, disk::unused_path(&self.out, EARLIER_BEST))?;
+            let text =
+                format!("{BEST} was chosen before this change, so it starts again; that one becomes {EARLIER_BEST}-N");
+            events::emit(Event::Note { text });
         }
         Ok(())
     }

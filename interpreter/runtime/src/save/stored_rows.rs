@@ -13,7 +13,7 @@ use crate::data::EditedEpoch;
 use crate::fault::{Fault, Result};
 use crate::setup::Setup;
 
-/// A line per dataset of the step: its name, a space, and the digests of its rows as base64 of little-endian u64.
+/// A line per dataset of the step: its name, a space, and the identities of its rows as base64 of little-endian u64.
 const DIGESTS: &str = "row-digests.txt";
 /// The [`EditedEpoch`] of each dataset that has one, by name.
 const EDITED_EPOCHS: &str = "edited-epochs.json";
@@ -31,7 +31,7 @@ impl RowRecords {
         let mut records = RowRecords::default();
         for (data, epochs) in setup.epochs.iter().filter(|_| setup.rank == 0) {
             let name = &setup.graph.data[data.0 as usize].name;
-            records.digests.insert(name.clone(), setup.tables[data.0 as usize].digests.clone());
+            records.digests.insert(name.clone(), setup.tables[data.0 as usize].identities.clone());
             records.edited_epochs.extend(epochs.edited.clone().map(|edited| (name.clone(), edited)));
         }
         records

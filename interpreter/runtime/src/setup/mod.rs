@@ -50,8 +50,11 @@ pub struct Setup<'a> {
     pub epochs: BTreeMap<DataId, Epochs>,
     /// For each of those that has changed since the resumed save: the new position of each former row.
     pub moved_rows: BTreeMap<DataId, Vec<Option<u32>>>,
-    /// In the first launch of a branch: the iteration of its baseline, and the items that begin as in a new run.
+    /// A digest of the rows that the evaluations read, in any order.
+    pub held_out_digest: u64,
+    /// In the first launch of a branch: the iteration of its baseline.
     pub branched_after: Option<usize>,
+    /// The items of a resumed run or a branch that begin as in a new run.
     pub anew: BTreeSet<String>,
     /// The names by which rewards take columns that the program does not declare.
     pub reward_parameters: Vec<String>,
@@ -94,9 +97,10 @@ impl<'a> Setup<'a> {
             tables,
             epochs: BTreeMap::new(),
             moved_rows: BTreeMap::new(),
+            held_out_digest: 0,
             branched_after: None,
             anew: BTreeSet::new(),
-            reward_parameters: rlhf_workers::reward::column_parameters(&graph.rewards, job.base.as_ref()),
+            reward_parameters: job.reward_columns.iter().flat_map(|columns| columns.parameters.clone()).collect(),
             scheduled: 0,
             last: 0,
             tokenizers: tokenizers(job, &configs, template_time)?,
@@ -174,6 +178,12 @@ impl<'a> Setup<'a> {
     /// Whether a model, a state, a pool or a dataset of this name continues from a resume state.
     pub fn inherits(&self, name: &str) -> bool {
         self.job.resume.is_some() && !self.anew.contains(name)
+    }
+
+    /// Whether a dataset that was compared with the resumed state has the same rows in the same order.
+    pub fn has_same_rows(&self, data: DataId) -> bool {
+        let positions = (0..self.tables[data.0 as usize].rows() as u32).map(Some);
+        self.moved_rows.get(&data).is_some_and(|moved| moved.iter().copied().eq(positions))
     }
 
     /// Whether a resume state has all weights of a model, so that its checkpoint is not read for it.

@@ -12,7 +12,6 @@ mod command;
 mod full_gpu;
 pub(crate) mod http;
 mod isolation;
-mod parameters;
 mod python;
 pub(crate) mod results;
 pub(crate) mod retry;
@@ -52,7 +51,6 @@ use results::CallResult;
 use substitute::Substitute;
 
 pub use crate::failure::ResultKind;
-pub use parameters::column_parameters;
 pub use results::{Answers, RewardLogs};
 pub use run_context::{ContextField, ResponseTexts, RunContext, TrainerState};
 pub use stream::CallStream;

@@ -235,6 +235,7 @@ codes! {
     R432 RewardExploited,
     R433 ChosenLessLikely,
     R434 DirectCopiesHang,
+    R435 PromptedUnlikeBase,
     R436 AveragedMetric,
 }
 

@@ -1,16 +1,13 @@
 //! The differences between a branch and its parent: what has changed, what carries over by its name, and what the state cannot take.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets;
-use rlhf_lang::diag::{Code, Diagnostic};
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::display::abridged;
 use rlhf_lang::fmt::same_code;
-use rlhf_lang::graph::{
-    AxisSize, Data, DataId, Expr, ExprRef, Graph, Model, ModelId, ModelKind, NO_DATA, NodeKind, Op, Param, Reward,
-    Scope, Selection, State,
-};
+use rlhf_lang::graph::{Graph, Model, ModelId, ModelKind, NO_DATA, NodeKind, Param, Scope};
 use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::MANIFEST;
 use rlhf_reports::{Input, InputKind};
@@ -18,12 +15,12 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::error::as_warning;
-use crate::run::changed_inputs::edit_item;
+use crate::run::dependencies::{self, Dependencies};
 use crate::run_dir::extension::length;
 use crate::run_dir::inputs;
-use crate::run_dir::manifest::{Manifest, param_text, sha256};
+use crate::run_dir::manifest::{Manifest, param_text};
 use crate::run_dir::resume::StoredRun;
-use crate::{Error, Program, Result, RunDir, RunOptions, paths};
+use crate::{Error, Program, Result, RunDir, RunOptions, paths, shell};
 
 /// Characters of a param's value in the list of changes.
 const MAX_VALUE_CHARS: usize = 200;
@@ -35,6 +32,10 @@ pub struct Differences {
     pub changed: Vec<String>,
     pub inherited: Vec<String>,
     pub anew: Vec<String>,
+    /// The params that the parent was given and the branch was not, as `name=value`.
+    pub inherited_params: Vec<String>,
+    /// The command that starts a new stage from the parent's model, if the branch has another program.
+    pub new_stage: Option<String>,
     pub warnings: Vec<Diagnostic>,
 }
 
@@ -44,6 +45,8 @@ struct Comparison<'a> {
     before: &'a Graph,
     program: &'a Program,
     after: &'a Graph,
+    /// The names of the models and rewards whose files were edited.
+    edited_items: BTreeSet<String>,
     found: Differences,
 }
 
@@ -56,20 +59,20 @@ impl Differences {
         after: &Graph,
         options: &RunOptions,
     ) -> Result<Self> {
-        let mut comparison = Comparison { parent, before, program, after, found: Differences::default() };
+        let mut comparison =
+            Comparison { parent, before, program, after, edited_items: BTreeSet::new(), found: Differences::default() };
         comparison.compare_models()?;
+        comparison.warn_of_earlier_references();
         comparison.compare_texts();
         comparison.compare_params();
         comparison.compare_inputs(options)?;
         comparison.compare_datasets();
-        comparison.find_leaks();
-        comparison.compare_states_and_pools();
-        comparison.compare_responses_in_flight();
+        comparison.compare_stored_values();
         Ok(comparison.found)
     }
 }
 
-impl Comparison<'_> {
+impl<'a> Comparison<'a> {
     fn compare_models(&mut self) -> Result<()> {
         let Comparison { before, after, .. } = *self;
         let mut has_trained_weights = false;
@@ -109,6 +112,41 @@ impl Comparison<'_> {
             self.found.changed.push(format!("`{}` is dropped", model.name));
         }
         Ok(())
+    }
+
+    /// Warns of each new reference model that has the weights from before the parent's training.
+    fn warn_of_earlier_references(&mut self) {
+        let after = self.after;
+        let is_new = |model: &Model| self.found.inheritance.anew.contains(&model.name);
+        let trained = Vec::from_iter(
+            (0..).map(ModelId).zip(&after.models).filter(|(id, model)| after.changes(*id) && !is_new(model)),
+        );
+
+        for (id, model) in
+            (0..).map(ModelId).zip(&after.models).filter(|(_, model)| is_new(model) && model.optim.is_none())
+        {
+            let is_origin = |other: ModelId| after.head(other).checkpoint() == after.head(id).checkpoint();
+            let is_read = after.kinds().flat_map(NodeKind::forwards).any(|forward| forward.model == id);
+            let Some((_, policy)) = trained.iter().find(|(other, _)| is_origin(*other)).filter(|_| is_read) else {
+                continue;
+            };
+
+            let message = format!(
+                "the reference `{}` is the model from before `{}` trained it, and not the `{}` that the branch starts from",
+                model.name,
+                self.parent.dir.display(),
+                policy.name
+            );
+            let help =
+                format!("`{}` starts a new stage, whose reference is the trained model", self.new_stage_command());
+            self.found.warnings.push(as_warning(Diagnostic::bare(NO_CODE, message).help(help)));
+        }
+    }
+
+    fn new_stage_command(&self) -> String {
+        let program = if self.program.is_shipped() { &self.program.stem } else { &self.program.name };
+        let base = shell::quoted(&self.parent.dir.display().to_string());
+        format!("rlhf run {} base={base}", shell::quoted(program))
     }
 
     fn note_trained(&mut self, model: &Model) {
@@ -180,6 +218,7 @@ impl Comparison<'_> {
         let stored = &self.parent.program;
         if stored.stem != self.program.stem {
             self.found.changed.push(format!("the program `{}` → `{}`", stored.stem, self.program.stem));
+            self.found.new_stage = Some(self.new_stage_command());
         } else if !same_code(&stored.text, &self.program.text) {
             self.found.changed.push(format!("`{}` was edited", self.program.name));
         }
@@ -197,6 +236,10 @@ impl Comparison<'_> {
             text if text.is_empty() => "\"\"".into(),
             text => text,
         };
+        let inherited = after.params.iter().filter(|param| self.program.inherited.contains_key(&param.name));
+        let given = inherited.filter(|param| param.overridden && param.source() != Some(NO_DATA));
+        self.found.inherited_params = given.map(|param| format!("`{}={}`", param.name, shown(param))).collect();
+
         for new in &after.params {
             let is_same = |old: &Param| match old.source().zip(new.source()) {
                 Some((old, new)) => old == new || paths::name_same_files(old, new, &self.program.folder),
@@ -242,40 +285,31 @@ impl Comparison<'_> {
         }
 
         // The parent itself may have resumed with edited files after this state.
-        let later = manifest.change_history.iter().filter(|change| {
-            change.after_iteration >= parent.iteration
-                && manifest.branched_from.as_ref().is_none_or(|from| change.after_iteration > from.iteration)
-        });
-        let later = Vec::from_iter(later.flat_map(|change| change.items.clone()));
-        let since_state = manifest.replaced_inputs.iter().filter(|_| !later.is_empty());
-        let has_other_files = edited.iter().copied().chain(since_state).any(|input| input.kind != InputKind::Data);
-        let inheritance = &mut self.found.inheritance;
-        let has_other_models = self.before.models.iter().any(|model| inheritance.replaced_models.contains(&model.name));
-        inheritance.has_other_rewards =
-            has_other_files || has_other_models || !is_same(&rewards(self.before), &rewards(self.after));
-
-        for item in edited.into_iter().map(edit_item).chain(later) {
-            if !self.found.changed.contains(&item) {
-                self.found.changed.push(item);
-            }
-        }
+        let edited = manifest.edited_since(parent.iteration, &current);
+        self.edited_items = dependencies::readers(self.before, &parent.program.folder, &edited);
+        self.found.changed.extend(edited.into_iter().map(Input::edit_item));
         Ok(())
     }
 
     fn compare_datasets(&mut self) {
         let Comparison { before, after, .. } = *self;
         let lacks_identities = self.parent.job.graph.data.iter().any(|data| data.options.predates_identities);
-        for (id, _, filter) in after.loads(Scope::Step).filter(|(id, ..)| after.pool(*id).is_none()) {
+        for (id, ..) in after.loads(Scope::Step).filter(|(id, ..)| after.pool(*id).is_none()) {
             let data = &after.data[id.0 as usize];
             let former = before.loads(Scope::Step).find(|(former, ..)| {
                 let old = &before.data[former.0 as usize];
-                old.name == data.name && old.pool.is_none() && (!lacks_identities || is_same_rows(old, data))
+                old.name == data.name && old.pool.is_none() && (!lacks_identities || inputs::is_same_rows(old, data))
             });
-            self.note(&data.name, format!("the position in `{}`", data.name), former.is_none());
+            let position = format!("the position in `{}`", data.name);
+            let Some((former, ..)) = former else {
+                self.found.inheritance.anew.insert(data.name.clone());
+                self.found.anew.push(position);
+                continue;
+            };
 
-            let Some((former, _, former_filter)) = former else { continue };
+            self.found.inherited.push(position);
             let reading = RowReading::of(before, former);
-            if reading != RowReading::of(after, id) || formula(before, former_filter) != formula(after, filter) {
+            if reading != RowReading::of(after, id) || self.dependencies().changes_filter([former, id]) {
                 self.found.inheritance.former_readings.extend(reading.map(|reading| (data.name.clone(), reading)));
             }
         }
@@ -284,80 +318,16 @@ impl Comparison<'_> {
         self.found.inheritance.splits_again = share(before) != share(after);
     }
 
-    /// Warns of each dataset that the branch evaluates on, and whose files the parent has trained on.
-    fn find_leaks(&mut self) {
-        let Comparison { before, after, .. } = *self;
-        let held_share = |data: &Data| data.options.part.map(|part| part.share());
-        let evaluated = (0..after.evals.len() as u32).flat_map(|eval| after.loads(Scope::Eval(eval)));
-        for held in BTreeSet::from_iter(evaluated.map(|(id, ..)| id)).into_iter().map(|id| &after.data[id.0 as usize]) {
-            let is_leaked = before.loads(Scope::Step).map(|(id, ..)| &before.data[id.0 as usize]).any(|trained| {
-                let is_same_path = trained.path == held.path
-                    || paths::name_same_files(&trained.path, &held.path, &self.program.folder);
-                is_same_path
-                    && trained.split == held.split
-                    && held_share(held).unwrap_or(1.0) > held_share(trained).unwrap_or(0.0)
-            });
-            if is_leaked && before.data.iter().all(|old| old.name != held.name || !is_same_rows(old, held)) {
-                let message = format!("the parent may have trained on rows that `{}` now holds out", held.name);
-                let warning = Diagnostic::bare(Code::TrainTestOverlap, message)
-                    .help("evaluate on a file that neither run trains on");
-                self.found.warnings.push(as_warning(warning));
-            }
-        }
+    /// Compares the states, the pools and the responses in flight.
+    fn compare_stored_values(&mut self) {
+        let values = self.dependencies().compare_stored_values(&mut self.found.inheritance);
+        self.found.inherited.extend(values.inherited);
+        self.found.anew.extend(values.anew);
     }
 
-    fn compare_states_and_pools(&mut self) {
-        let Comparison { before, after, .. } = *self;
-        let owner = |graph: &Graph, per: Option<DataId>| per.map(|data| graph.data[data.0 as usize].name.clone());
-        let new_items = self.found.inheritance.anew.clone();
-        let has_new_owner = |per| owner(after, per).is_some_and(|name| new_items.contains(&name));
-
-        for state in &after.states {
-            let form =
-                |graph, state: &State| json!([state.name, state.elem, owner(graph, state.per), state.key, state.init]);
-            let is_known = before.states.iter().any(|old| form(before, old) == form(after, state));
-            self.note(&state.name, format!("`{}`", state.name), !is_known || has_new_owner(state.per));
-        }
-
-        for (data, pool) in after.data.iter().filter_map(|data| Some((data, data.pool?))) {
-            let is_known = before.data.iter().any(|old| {
-                let has_same_owner = old.pool.is_some_and(|old| owner(before, old.per) == owner(after, pool.per));
-                old.name == data.name && has_same_owner && is_same(&old.columns, &data.columns)
-            });
-            // Its rows may hold scores, and tensors of the former sizes.
-            let is_outdated = self.found.inheritance.has_other_rewards || pooled_values(before) != pooled_values(after);
-            self.note(
-                &data.name,
-                format!("the pool `{}`", data.name),
-                !is_known || is_outdated || has_new_owner(pool.per),
-            );
-        }
-    }
-
-    fn compare_responses_in_flight(&mut self) {
-        let Comparison { before, after, .. } = *self;
-        let inheritance = &mut self.found.inheritance;
-        let has_episodes = before.kinds().any(|kind| matches!(kind, NodeKind::Generate { with: Some(_), .. }));
-        let former_calls = stale_calls(before);
-        inheritance.resamples = former_calls != stale_calls(after)
-            || !inheritance.anew.is_empty()
-            || !inheritance.former_readings.is_empty()
-            || !is_same(&before.states, &after.states)
-            || has_episodes && inheritance.has_other_rewards;
-
-        if !former_calls.is_empty() {
-            let list = if inheritance.resamples { &mut self.found.anew } else { &mut self.found.inherited };
-            list.push("the responses in flight".into());
-        }
-    }
-
-    fn note(&mut self, name: &str, phrase: String, is_new: bool) {
-        if is_new {
-            self.found.inheritance.anew.insert(name.into());
-            self.found.anew.push(phrase);
-        } else {
-            self.found.inherited.push(phrase);
-        }
+    /// The dependencies, given what has been found so far of files, models and datasets.
+    fn dependencies(&self) -> Dependencies<'a> {
+        Dependencies::between(self.before, self.after, &self.edited_items | &self.found.inheritance.anew)
     }
 }
 
@@ -375,70 +345,4 @@ fn without_spans(value: Value) -> Value {
         Value::Array(items) => items.into_iter().map(without_spans).collect(),
         scalar => scalar,
     }
-}
-
-/// The step's rewards and environments, without the options that change no score.
-fn rewards(graph: &Graph) -> Vec<Reward> {
-    let called = graph.order(Scope::Step).into_iter().filter_map(|id| match &graph.dag.node(id).kind {
-        NodeKind::Reward { reward, .. } => Some(*reward),
-        NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
-        _ => None,
-    });
-    called.map(|id| Reward { timeout: None, workers: None, ..graph.rewards[id.0 as usize].clone() }).collect()
-}
-
-fn is_same_rows(a: &Data, b: &Data) -> bool {
-    inputs::data_name(a) == inputs::data_name(b) && a.options.part == b.options.part
-}
-
-/// A digest of each expression that does not depend on how the graph numbers its parts.
-fn formula(graph: &Graph, roots: impl IntoIterator<Item = ExprRef>) -> Value {
-    let digest_of = |root: ExprRef| {
-        // Operands and definitions precede their users.
-        let mut digests = BTreeMap::<ExprRef, String>::new();
-        for id in graph.unfolded(root) {
-            let Expr { op, args, .. } = graph.expr(id);
-            let operation = if let Op::Value(value) = op { json!(graph.value(*value).name) } else { json!(op) };
-            let operands =
-                Vec::from_iter(args.iter().copied().chain(graph.definition(id)).map(|arg| digests.get(&arg)));
-            let digest = sha256(&json!([operation, operands]).to_string());
-            digests.insert(id, digest);
-        }
-        digests.remove(&root)
-    };
-    roots.into_iter().map(digest_of).collect()
-}
-
-/// The formulas of what the pools gain, and the sizes of the axes within a row.
-fn pooled_values(graph: &Graph) -> (Value, Vec<AxisSize>) {
-    let appends = graph.kinds().filter(|kind| matches!(kind, NodeKind::Append(_)));
-    let values = Vec::from_iter(appends.flat_map(NodeKind::exprs));
-    let of_values = values.iter().copied().flat_map(|id| graph.expr(id).ty.axes.iter().skip(1).copied());
-    let of_rollouts = graph.kinds().filter_map(|kind| match kind {
-        NodeKind::Select { by: Selection::Pooled(_) | Selection::Latest(_), rollout, .. } => {
-            Some(graph.rollout(*rollout))
-        }
-        _ => None,
-    });
-    let of_rollouts = of_rollouts.flat_map(|rollout| rollout.axes().into_iter().skip(1).chain([rollout.tokens]));
-    let sizes = of_values.chain(of_rollouts).map(|axis| graph.axis(axis).size).collect();
-    (formula(graph, values), sizes)
-}
-
-/// Everything that determines the responses of each call with `stale`.
-fn stale_calls(graph: &Graph) -> Vec<Value> {
-    let nodes = graph.dag.order().map(|id| graph.dag.node(id)).filter(|node| graph.staleness(node).oldest > 0);
-    let described = nodes.filter_map(|node| {
-        let NodeKind::Generate { model, chat, sampling, stale, with, rollout, .. } = &node.kind else { return None };
-        let Model { name, template, image_tokens, .. } = graph.model(*model);
-        let declared = graph.rollout(*rollout);
-        Some(json!({
-            "call": [node.name, chat, sampling, stale, with.as_ref().map(|with| &with.roles)],
-            "model": [name, template, image_tokens],
-            "sizes": Vec::from_iter(declared.axes().into_iter().chain([declared.tokens]).map(|axis| graph.axis(axis).size)),
-            "rounds": graph.refill.map(|refill| refill.rounds),
-            "prompt": formula(graph, node.kind.exprs()),
-        }))
-    });
-    described.collect()
 }

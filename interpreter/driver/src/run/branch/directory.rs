@@ -102,7 +102,12 @@ impl NewBranch {
         let iteration = parent.iteration;
         change_history.retain(|change| change.after_iteration < iteration);
         let items = self.differences.changed.clone();
-        change_history.push(Change { after_iteration: iteration, items, measured_from: Some(iteration) });
+        change_history.push(Change {
+            after_iteration: iteration,
+            items,
+            measured_from: Some(iteration),
+            other_rows_from: None,
+        });
         manifest.change_history = change_history;
         manifest.branched_from =
             Some(Parent { run: self.from.run.display().to_string(), iteration, overridden: self.overridden.clone() });
@@ -119,6 +124,12 @@ impl NewBranch {
             format!("      inherited: {}", found.inherited.join("; ")),
         ];
         lines.extend((!found.anew.is_empty()).then(|| format!("      anew: {}", found.anew.join("; "))));
+        if !found.inherited_params.is_empty() {
+            lines.push(format!("      the parent's settings: {}", found.inherited_params.join(" ")));
+        }
+        lines.extend(found.new_stage.iter().map(|command| {
+            format!("      a branch continues its parent; `{command}` starts a new stage, with that program's defaults")
+        }));
         lines
     }
 }

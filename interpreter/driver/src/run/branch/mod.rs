@@ -4,7 +4,6 @@
 
 mod differences;
 mod directory;
-pub(super) mod second_stage;
 
 use std::path::Path;
 

@@ -62,6 +62,7 @@ pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<
             data: graph.data[data.0 as usize].name.clone(),
             row: *row,
             row_id: Some(table.digests[*row] as u32),
+            cells_id: Some(table.identities[*row] as u32),
             source: table.sources.of(*row).map(String::from),
             ..EvalRow::default()
         };

@@ -1,0 +1,69 @@
+//! M118 for held-out rows on which an earlier run has trained the model.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rlhf_data::{Leak, ScopeRows};
+use rlhf_lang::diag::{Code, Diagnostic};
+use rlhf_lang::graph::{Data, DataId, Graph, Scope};
+use rlhf_reports::Input;
+
+use super::data_input;
+use crate::RunDir;
+use crate::run::validate::Validated;
+use crate::run_dir::inputs::{self, located};
+
+/// A warning for each held-out dataset, about the nearest of the `ancestors` that has trained on its prompts. `current` has the
+/// run's inputs.
+pub fn find(run: &Validated, current: &BTreeSet<Input>, ancestors: &[RunDir]) -> Vec<Diagnostic> {
+    let folder = &run.program.folder;
+    // A branch has nothing to add about the rows that its parent has held out too.
+    let of_parent = run.earlier.as_ref().and_then(|_| ancestors.first()?.graph());
+    let is_known = |data: &Data| {
+        of_parent
+            .iter()
+            .any(|parent| evaluated(parent).keys().any(|id| inputs::is_same_rows(&parent.data[id.0 as usize], data)))
+    };
+
+    let warning = |(id, scope): (DataId, Scope)| {
+        let data = Some(&run.graph.data[id.0 as usize]).filter(|data| !is_known(data))?;
+        let held_out = ScopeRows { graph: &run.graph, scope, id, located: located(data, folder)?, folder, split: None };
+        ancestors.iter().find_map(|ancestor| compare(&held_out, data_input(data, current), ancestor))
+    };
+    evaluated(&run.graph).into_iter().filter_map(warning).collect()
+}
+
+/// Compares held-out rows with the training rows of one earlier run. `input` is the record of their files.
+fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Option<Diagnostic> {
+    let graph = ancestor.graph()?;
+    let program_folder = ancestor.program().ok()?.folder;
+    let recorded = ancestor.manifest().ok()?.inputs;
+
+    graph.loads(Scope::Step).filter(|(id, ..)| graph.pool(*id).is_none()).find_map(|(id, ..)| {
+        // If the held-out file has the checksum of the training file, it is that file, wherever that was.
+        let data = &graph.data[id.0 as usize];
+        let is_same_file = data_input(data, &recorded).zip(input).is_some_and(|(a, b)| a.sha256 == b.sha256);
+        let (located, folder) = if is_same_file {
+            (Data { path: held_out.located.path.clone(), ..data.clone() }, held_out.folder)
+        } else {
+            (located(data, &program_folder)?, &*program_folder)
+        };
+        let trained =
+            ScopeRows { graph: &graph, scope: Scope::Step, id, located, folder, split: ancestor.stored_split() };
+        let Leak { held_out: rows, leaked, first } = Leak::between(held_out, &trained)?;
+
+        let message = format!(
+            "`{}` may have trained on rows that `{}` holds out: {leaked} of {rows} have a prompt that is in `{}`",
+            ancestor.path().display(),
+            held_out.located.name,
+            data.path
+        );
+        let help = format!("the first is {first}; evaluate on prompts that neither run trains on");
+        Some(Diagnostic::warning(Code::TrainTestOverlap, held_out.located.path_span, message).help(help))
+    })
+}
+
+/// The datasets of the evaluations, each with an evaluation that reads it.
+fn evaluated(graph: &Graph) -> BTreeMap<DataId, Scope> {
+    let scopes = (0..graph.evals.len() as u32).rev().map(Scope::Eval);
+    scopes.flat_map(|scope| graph.loads(scope).map(move |(id, ..)| (id, scope))).collect()
+}
