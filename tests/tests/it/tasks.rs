@@ -250,6 +250,41 @@ fn history_keeps_measures_apart() {
 }
 
 #[test]
+fn changes_give_no_gain_and_no_wrong_ratio_with_a_pool() {
+    assert_script_passes("tests/tasks/dependencies.py", "Property");
+}
+
+#[test]
+fn slow_changes_give_no_gain_and_no_wrong_ratio_in_other_programs() {
+    assert_script_passes("tests/tasks/dependencies.py", "PropertyOfOtherPrograms");
+}
+
+#[test]
+fn changes_discard_only_the_values_that_depend_on_them() {
+    assert_script_passes("tests/tasks/dependencies.py", "StoredValues");
+}
+
+#[test]
+fn changed_cells_are_found_in_stored_formats() {
+    assert_script_passes("tests/tasks/dependencies.py", "Formats");
+}
+
+#[test]
+fn next_stage_is_compared_with_its_parent() {
+    assert_script_passes("tests/tasks/dependencies.py", "Stages");
+}
+
+#[test]
+fn means_lengths_and_empty_cells_hide_nothing() {
+    assert_script_passes("tests/tasks/hidden_values.py", "HiddenValues");
+}
+
+#[test]
+fn saved_models_are_prompted_alike_in_transformers_and_peft() {
+    assert_passes_in("RLHF_PYTHON", "tests/reference/saved_prompts.py", "Cards");
+}
+
+#[test]
 fn kept_states_follow_age_and_disk() {
     assert_script_passes("tests/tasks/kept_states.py", "Keeping");
 }
