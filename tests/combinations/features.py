@@ -182,6 +182,8 @@ FEATURES = {
     "inspect": Feature(0.6),
     "assertions": Feature(0.4),
     "keep": Feature(0.2, ["last", "best"]),
+    # Before the run resumes, its data gets a column that nothing reads.
+    "unread_edit": Feature(0.4, [True]),
     # A further run branches from the state of this iteration.
     "branch": Feature(0.3, [1, 2]),
     "interruption": Feature(0.4, ["iterations", "SIGINT", "SIGTERM", "SIGKILL", "preemption", "lost-rank", "failure"]),

@@ -1,5 +1,6 @@
 """The runs of one case: planned, on one rank for reference, and interrupted."""
 
+import json
 import os
 import random
 import re
@@ -159,7 +160,15 @@ class CaseRuns:
         elif code > 0 and not (self.folder / "resumed" / "resume-state").exists():
             raise Failure(Property.RESUMES, f"{self.get('interruption')} saves no state: {first_error(output)}")
 
+    def add_unread_column(self) -> None:
+        for file in self.folder.glob("*.jsonl"):
+            rows = [json.loads(line) | {"remark": at} for at, line in enumerate(file.read_text().splitlines())]
+            file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
     def resume(self) -> None:
+        if self.get("unread_edit"):
+            self.add_unread_column()
+
         # After a signal the run may have saved nothing or be complete, and only `--continue` accepts both.
         if self.get("interruption") == "iterations" and not self.get("continue_flag"):
             flags = ["--resume", "resumed"]
