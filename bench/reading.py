@@ -1,6 +1,7 @@
 """Times the reading of large data files beside another build: `reading.py RLHF OTHER_RLHF MODEL`.
 
-Each build trains one step of `sft` on each file, in turns. With a tiny MODEL, indexing the rows is most of the work. It needs pandas.
+Each build trains one step on each file, in turns: `grpo` with a reward that takes a column on `prompts.jsonl`, and `sft` on the others.
+With a tiny MODEL, indexing the rows is most of the work. It needs pandas.
 """
 
 import argparse
@@ -28,6 +29,7 @@ def write_files(folder: Path, rows: int) -> list[Path]:
     texts.to_json(folder / "texts.jsonl", orient="records", lines=True)
     texts.to_csv(folder / "texts.csv", index=False)
     texts.to_parquet(folder / "texts.parquet")
+    texts.rename(columns={"completion": "answer"}).to_json(folder / "prompts.jsonl", orient="records", lines=True)
 
     talks = [
         [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer}]
@@ -41,12 +43,14 @@ def measure(executable: str, model: str, file: Path) -> Cost:
     with tempfile.TemporaryDirectory() as out:
         # Every training row is compared with this one.
         Path(out, "held.jsonl").write_text('{"prompt": "What is 0 + 0?", "completion": "0"}\n')
-        params = [f"demos={file}", f"held={out}/held.jsonl", f"base={model}", "steps=1", "limit=64"]
+        Path(out, "reward.py").write_text("def score(response, answer=''):\n    return len(response + answer)\n")
+        task = ["sft", f"demos={file}"]
+        if file.stem == "prompts":
+            task = ["grpo", f"prompts={file}", f"score={out}/reward.py:score"]
+        params = [*task, f"held={out}/held.jsonl", f"base={model}", "steps=1", "limit=64"]
         flags = ["--threads=1", "--no-save", f"--out={out}/run"]
         with open(f"{out}/log", "w") as log:
-            process = subprocess.Popen(
-                [executable, "run", "sft", "--device=cpu", *params, *flags], stdout=log, stderr=log
-            )
+            process = subprocess.Popen([executable, "run", "--device=cpu", *params, *flags], stdout=log, stderr=log)
         _, status, usage = os.wait4(process.pid, 0)
         if status:
             raise SystemExit(Path(out, "log").read_text())
