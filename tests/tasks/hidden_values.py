@@ -5,7 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 import rlhf
-from row_identities import succeed
+from row_identities import conversation, succeed
 from runs import SMALL, Scene, command, write_rows
 
 LOGGING = """
@@ -17,7 +17,7 @@ step over rows[B: 4], iterations: 2, shuffle: false {
   train policy, minibatch: 2 {
     lp = logp(policy, gold)
     minimize LOSS
-    log most: max(k), least: 2 * min(k), usual: mean(k), inverse: mean(1 / k)
+    log most: max(k), least: 2 * (7 - max(k)), usual: mean(k), inverse: mean(1 / k)
   }
 }
 """
@@ -46,7 +46,7 @@ class HiddenValues(Scene):
             logged = {
                 name: run.metrics[0].get(name) for name in ["most", "most.max", "least", "least.min", "usual.max"]
             }
-            self.assertEqual(logged, {"most": 4, "most.max": 7, "least": 2, "least.min": 0, "usual.max": None})
+            self.assertEqual(logged, {"most": 4, "most.max": 7, "least": 6, "least.min": 0, "usual.max": None})
 
             warnings = Path(run.dir, "diagnostics.jsonl").read_text()
             self.assertEqual(warnings.count("R436"), 3)
@@ -87,8 +87,15 @@ class HiddenValues(Scene):
 
     def test_pair_without_a_prompt_is_named_if_others_have_one(self):
         pair = {"chosen": "It makes 2.", "rejected": "It makes 3."}
+        chats = {"chosen": conversation("sum?", "2"), "rejected": conversation("sum?", "3")}
         asked = pair | {"prompt": "sum?"}
-        files = [([asked, pair | {"prompt": None}], True), ([pair, asked], True), ([pair, pair], False)]
+        files = [
+            ([asked, pair | {"prompt": None}], True),
+            ([pair, asked], True),
+            ([asked, pair | {"prompt": []}], True),
+            ([pair, pair], False),
+            ([pair, chats], False),
+        ]
         for rows, is_named in files:
             write_rows("pairs.jsonl", rows)
             for words in [["dpo", "pairs=pairs.jsonl"], ["kto", "labels=pairs.jsonl"]]:
