@@ -21,8 +21,8 @@ pub(crate) struct Reading {
     /// A hint that names the setting for another form, if the row also matches one.
     pub other_form: Option<String>,
     pub error: Option<Box<FormError>>,
-    /// Present if the row has no prompt, so that the common beginning of its two texts serves as one.
-    pub absent_prompt: Option<AbsentCell>,
+    /// Whether the row has no prompt, so that the common beginning of its two texts serves as one.
+    pub has_common_text_as_prompt: bool,
     /// The use of each column that the file has. The normal form appends its own after them.
     pub columns: Vec<ColumnUse>,
     /// The parts of cells that are left out, as messages name them.
@@ -35,12 +35,6 @@ pub(crate) enum ColumnUse {
     Blank,
     Ignored,
     Read,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AbsentCell {
-    Null,
-    Missing,
 }
 
 /// The facts about all rows of a Parquet file.

@@ -18,7 +18,7 @@ use super::table::{
 use super::{EARLIER_MESSAGES, column};
 use crate::conversation::{self, CellError, parse_text};
 use crate::headers::{is_declared, is_same_name};
-use crate::reading::{AbsentCell, FormError, Reading, is_blank};
+use crate::reading::{FormError, Reading, is_blank};
 use crate::{advice, coerce, describe};
 
 type Result<T> = std::result::Result<T, FormError>;
@@ -250,8 +250,7 @@ impl<'r> FormReader<'r> {
             return None;
         }
 
-        let is_null = self.row.contains_key(&self.prompt.source);
-        self.reading.absent_prompt = Some(if is_null { AbsentCell::Null } else { AbsentCell::Missing });
+        self.reading.has_common_text_as_prompt = true;
         let end = super::word_boundary::last_before([chosen, rejected], common.len());
         Some([&chosen[..end], &chosen[end..], &rejected[end..]].map(|text| text_message(PLAIN_TEXT, text.into())))
     }

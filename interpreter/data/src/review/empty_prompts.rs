@@ -8,7 +8,6 @@ use rlhf_text::PLAIN_TEXT;
 use serde_json::Value as Json;
 
 use super::{Place, SeenRows, prompt_columns};
-use crate::reading::AbsentCell;
 use crate::{HEAD, Row};
 
 /// The rows of one dataset in which every column of the prompt is empty.
@@ -39,12 +38,14 @@ impl<'a> EmptyPrompts<'a> {
 
     pub fn observe(&mut self, row: &Row) {
         let has_no_text = self.columns.iter().all(|column| row.object.get(*column).is_some_and(is_empty));
-        if has_no_text && !self.columns.is_empty() && row.implicit_images().is_none() {
+        if has_no_text && !self.columns.is_empty() && row.implicit_images().is_none() && row.reading.error.is_none() {
             self.empty.push((self.rows, Place::of(row)));
         }
 
-        self.has_prompt_column |= row.reading.absent_prompt != Some(AbsentCell::Missing);
-        if row.reading.absent_prompt.is_some() && (self.has_prompt_column || self.rows < HEAD) {
+        // The normal form appends its cells after those of the file.
+        let mut in_file = row.object.keys().take(row.reading.columns.len());
+        self.has_prompt_column = self.has_prompt_column || in_file.any(|name| self.columns.contains(name.as_str()));
+        if row.reading.has_common_text_as_prompt && (self.has_prompt_column || self.rows < HEAD) {
             self.split_pairs.push((self.rows, Place::of(row)));
         }
         self.rows += 1;
@@ -79,7 +80,7 @@ fn is_empty(cell: &Json) -> bool {
         }
         Json::Array(messages) => {
             let mut questions = messages.iter().filter(|message| message["role"] == "user").peekable();
-            questions.peek().is_some() && questions.all(is_empty)
+            messages.is_empty() || (questions.peek().is_some() && questions.all(is_empty))
         }
         _ => false,
     }
