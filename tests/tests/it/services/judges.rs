@@ -178,7 +178,8 @@ fn error_within_status_200_counts_as_the_status_that_it_names() {
             let count = AtomicUsize::new(0);
             let trouble = trouble.clone();
             let url = serve(move |request| match count.fetch_add(1, SeqCst) {
-                0..=1 => Reply::Json(trouble.clone()),
+                // A plain server error is tried only five times, so the status must have been read.
+                0..=6 => Reply::Json(trouble.clone()),
                 _ if is_judge => completion("Score: 8"),
                 _ => Reply::Json(
                     json!({ "error": "", "scores": vec![8; request.json().as_array().map_or(0, Vec::len)] }),
@@ -189,6 +190,11 @@ fn error_within_status_200_counts_as_the_status_that_it_names() {
             assert_eq!(first_iteration(&source, &[("KEY", SECRET)]), [8.0, 0.0], "{source}");
         }
     }
+
+    let scene = Scene::new();
+    let url = serve(|_| Reply::Json(json!({ "error": { "code": "invalid_api_key" } })));
+    scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &grade(&url, ", otherwise: 0")));
+    assert_says(&run(&scene, &["p.rlhf", "--out", "run"]), 1, &["cannot be called", "`token:` names"]);
 }
 
 #[test]
