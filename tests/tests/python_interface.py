@@ -285,7 +285,9 @@ class Files(Case):
         self.assertGreaterEqual(len(runs), 4)
         for run in runs:
             self.assertEqual(len(run.metrics), run.manifest["outcome"]["iteration"])
-            self.assertIsInstance(run.metrics[0]["policy.loss" if run.manifest["checkpoints"] else "id"], float)
+            first = run.metrics[0]
+            name = "policy.loss" if run.manifest["checkpoints"] else "id" if "id" in first else "earned"
+            self.assertIsInstance(first[name], float)
             self.assertEqual((run.samples, run.checkpoints), ([], {}))
 
     def test_half_written_lines_and_folders_are_left_out(self) -> None:

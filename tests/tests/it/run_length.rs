@@ -72,7 +72,8 @@ fn epochs_work_with_filters_rounds_stale_rollouts_pools_and_few_rows() {
     ]);
     for (batch, iterations) in [(2, 2), (8, 1)] {
         let output = train(&scene, &format!("p.rlhf batch={batch} --out {batch}"));
-        assert_says(&output, "used 4 of 6 rows of `sums`; 2 skipped by `where`");
+        assert_says(&output, "used 4 of 6 rows of `sums`, each up to");
+        assert_says(&output, "in all); 2 skipped by `where`");
         assert_eq!(metrics(&scene, &batch.to_string()).len(), iterations);
     }
 

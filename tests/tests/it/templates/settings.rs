@@ -48,7 +48,8 @@ fn sweep_and_a_resumed_run_keep_their_date_and_their_template() {
     assert_eq!(log_probabilities(&scene, "sweep/seed-0"), log_probabilities(&scene, "sweep/seed-1"));
     assert_ne!(log_probabilities(&scene, "sweep/seed-0"), log_probabilities(&scene, "later"));
     assert_eq!(scene.read("sweep/seed-1/policy/chat_template.jinja"), TEMPLATE);
-    assert!(!scene.read("later/policy/tokenizer_config.json").contains("chat_template"));
+    let config: serde_json::Value = serde_json::from_str(&scene.read("later/policy/tokenizer_config.json")).unwrap();
+    assert_eq!(config["chat_template"], TEMPLATE);
 }
 
 #[test]
