@@ -47,10 +47,10 @@ pub fn export(args: &Export) -> Result<u8> {
     fs::rename(staging.path(), &out).map_err(unwritable)?;
     output::out(&format!("{shown} has {} in bf16\n", model.label()));
 
-    if let Some(prompting) = Prompting::of(&model).filter(|prompting| *prompting != Prompting::default()) {
+    if let Some(prompting) = Prompting::of_checkpoint(&out).filter(|prompting| *prompting != Prompting::default()) {
+        let summary = prompting.summary();
         output::err(&format!(
-            "the run's prompting: {}\n`rlhf chat` and Ollama's Modelfile apply it. transformers and vLLM do not: pass it as {shown}/README.md shows\n",
-            prompting.summary()
+            "the run's prompting: {summary}\n{shown}/README.md shows how to prompt it alike in other programs\n"
         ));
     }
     Ok(0)

@@ -28,13 +28,18 @@ const MODELFILE_MARK: &str = "# Written by rlhf. Remove this line to keep your c
 
 /// Writes the card of a model into `folder`, which has a copy of the model, with its `prompting.json` and its Modelfile.
 pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
+    // A model with its user's own card can be pushed even if the records of its run are unreadable.
+    write_files(model, folder).or_else(|error| if is_edited(&folder.join(FILE), MARK) { Ok(()) } else { Err(error) })
+}
+
+fn write_files(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let dir = RunDir::new(&model.run);
     let manifest = dir.manifest()?;
     let unreadable = || io::Error::other("the run's program does not compile");
     let program = dir.program().map_err(|_| unreadable())?;
     let graph = program.compile().graph.ok_or_else(unreadable)?;
 
-    let prompting = Prompting::of(model);
+    let prompting = Prompting::of(model).map(|prompting| prompting.for_publication());
     if let Some(prompting) = &prompting {
         prompting.write(folder)?;
         let is_language_model = matches!(head(model, &graph), Some(ModelKind::Causal { .. })) && !model.is_adapter();
@@ -75,10 +80,11 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
 
 /// Writes a text and its `mark`, unless the file exists without that mark.
 fn put_unless_edited(path: &Path, text: &str, mark: &str) -> io::Result<()> {
-    if untrusted::read(path).is_ok_and(|existing| !existing.contains(mark.trim_end())) {
-        return Ok(());
-    }
-    disk::put(path, [text, mark].concat().as_bytes())
+    if is_edited(path, mark) { Ok(()) } else { disk::put(path, [text, mark].concat().as_bytes()) }
+}
+
+fn is_edited(path: &Path, mark: &str) -> bool {
+    untrusted::read(path).is_ok_and(|existing| !existing.contains(mark.trim_end()))
 }
 
 /// Formats the title, and a sentence that names the base model and the program.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use rlhf_base::{secrets, untrusted};
+use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
 use rlhf_text::{Conversation, Message, Tokenizer, Turn};
 use serde_json::{Value as Json, json};
@@ -65,7 +65,7 @@ impl Frame {
     fn of(tokenizer: &Tokenizer, prompting: &Prompting) -> Option<Frame> {
         // The texts between the placeholders of a conversation with these roles.
         let pieces = |system: &[String], roles: &[&str]| {
-            let system = system.iter().map(|text| Message::new("system", secrets::mask(text)));
+            let system = system.iter().map(|text| Message::new("system", text));
             let messages = Vec::from_iter(system.chain(roles.iter().map(|role| Message::new(*role, PLACEHOLDER))));
             let chat = Conversation::new(messages).add_variables(prompting.template_options.clone());
             let text = tokenizer.render(&chat, Turn::Open).ok()?;
@@ -112,7 +112,8 @@ fn literal(text: &str) -> String {
     format!("{{{{ \"{}\" }}}}", String::from_iter(escaped))
 }
 
-/// Ollama's parameters for a `generation_config.json`. Each is set, since Ollama's defaults differ from those of transformers.
+/// Ollama's parameters for a `generation_config.json`. An absent setting gets the default of transformers' `GenerationConfig`,
+/// since those of Ollama differ. A saved model never has a repetition penalty, but Ollama would apply one of 1.1.
 fn sampling(generation: &Json) -> [(&'static str, f64); 5] {
     let value = |name: &str, default: f64| generation[name].as_f64().unwrap_or(default);
     [

@@ -76,10 +76,22 @@ impl Prompting {
         !self.caveats.contains(UNREAD_ROWS)
     }
 
-    /// Writes the record into the folder of a model. Such a folder is made to be passed on, so secrets are masked.
-    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
-        let masked = secrets::in_strings(serde_json::json!(self), &secrets::mask);
-        disk::put(&folder.join(FILE), format!("{masked:#}\n").as_bytes())
+    /// The copy for the files of a saved model, which are made to be passed on. It has no secrets.
+    pub(super) fn for_publication(&self) -> Prompting {
+        let masked = secrets::in_strings(serde_json::json!(self), &secrets::without_credentials);
+        let mut published: Prompting =
+            serde_json::from_value(masked).expect("only the contents of strings have changed");
+        if (&published.system, &published.stop, &published.template_options)
+            != (&self.system, &self.stop, &self.template_options)
+        {
+            published.caveats.insert("secrets and the queries of URLs in the run's prompts are left out".into());
+        }
+        published
+    }
+
+    /// Writes the record into the folder of a model.
+    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
+        disk::put(&folder.join(FILE), format!("{:#}\n", serde_json::json!(self)).as_bytes())
     }
 
     /// Derives it for each model that a program changes, by name. `folder` is the program's.
