@@ -3,6 +3,7 @@
 With a learning rate of 0 the model never changes. Any gain is then false, and so is any importance ratio other than 1.
 """
 
+import hashlib
 import json
 import re
 import shlex
@@ -69,6 +70,8 @@ def declared_settings(run):
 def other_value(name, kind, value):
     if kind == "bool":
         return str(not value).lower()
+    # The default of a setting that the program does not read may be a formula.
+    value = 0 if kind in ("int", "float") and isinstance(value, str) else value
     if kind == "int":
         return {"bits": 4, "prompt_limit": 99, "image_tokens": 64}.get(name) or value + 1
     if kind == "float":
@@ -102,11 +105,14 @@ class Property(Edits):
     programs = ("replay_grpo",)
 
     def assert_sound(self, folder, output, is_greedy=True):
-        self.assertEqual({step.get("policy.clipped") or 0 for step in rlhf.load_run(folder).metrics}, {0}, output)
+        run = rlhf.load_run(folder)
+        if "clip" in run.manifest["params"]:
+            self.assertEqual({step["policy.clipped"] for step in run.metrics} - {None}, {0}, output)
         if is_greedy:
             changes = [float(change) for change in re.findall(r"^ +change +(\S+)", output, re.MULTILINE)]
-            changes += [float(a) - float(b) for a, b in re.findall(r"(\S+) → (\S+) +\(eval", output)]
-            self.assertLess(max(map(abs, changes), default=0), 1e-4, output)
+            means = [float(a) - float(b) for a, b in re.findall(r"(\S+) → (\S+) +\(eval", output)]
+            self.assertTrue(changes and means, output)
+            self.assertLess(max(map(abs, changes + means)), 1e-4, output)
 
     def start(self, program):
         shutil.rmtree("parent", ignore_errors=True)
@@ -133,10 +139,14 @@ class Property(Edits):
         for program in self.programs:
             write_rows("rows.jsonl", rows())
             Path("reward.py").write_text(REWARD)
-            held = self.start(program).eval_rows[0]["responses"][0]["prompt"][-1]["content"]
+            held = {row["responses"][0]["prompt"][-1]["content"] for row in self.start(program).eval_rows}
+            trained = {row["prompt"] for row in rows()} - held
 
             for column in [*COLUMNS[program], "code"]:
-                edited = [row | {column: row.get(column, 1) * 3} if row["prompt"] == held else row for row in rows()]
+                edited = [
+                    row | {column: row.get(column, 1) * 3} if row["prompt"] in (min(held), min(trained)) else row
+                    for row in rows()
+                ]
                 write_rows("rows.jsonl", rows() if column == "code" else edited)
                 Path("reward.py").write_text(REWARD.replace("% 7", "% 5") if column == "code" else REWARD)
                 with self.subTest(program=program, edit=column):
@@ -237,6 +247,20 @@ class StoredValues(Edits):
         Path("saved").rename("parent/resume-state")
         self.assert_kept([0, 0, 2])
 
+    def test_edit_still_counts_after_a_launch_that_was_killed_while_it_loaded(self):
+        self.start()
+        Path("reward.py").write_text(REWARD.replace("% 7", "% 5"))
+        checksum = hashlib.sha256(Path("reward.py").read_bytes()).hexdigest()
+        Path("parent/.imports").mkdir()
+        Path("parent/.imports/record").write_text(json.dumps({"kind": "code", "path": "reward.py", "sha256": checksum}))
+        self.assert_kept([0, 0, 2])
+
+    def test_reward_that_loads_code_by_its_path_depends_on_every_file(self):
+        Path("reward.py").write_text(REWARD + "import importlib\nimportlib.import_module('measure')\n")
+        self.start()
+        Path("measure.py").write_text(MEASURE + "# edited\n")
+        self.assert_kept([0, 0, 2])
+
     def test_cell_that_a_reward_takes_discards_only_its_row(self):
         signatures = {
             "weight": "def score(response, weight):\n    return float(weight)",
@@ -256,6 +280,7 @@ class StoredValues(Edits):
                 Path("rows.csv").write_text(text.replace("1", "9"))
                 for output in self.assert_kept([3, 1, 2]):
                     self.assertIn("1 removed and 1 added", output)
+                    self.assertIn("loses 1 of its 4 entries", output)
 
     def test_rows_are_recognised_when_another_reward_takes_other_columns(self):
         self.start()
@@ -282,7 +307,7 @@ class Formats(Scene):
 
     def test_format_7_keeps_its_rows_and_restarts_its_gain(self):
         output = self.resume_edited("run-format-7-reward")
-        self.assertRegex(output, "0 removed and 0 added.*the gain counts from the next evaluation")
+        self.assertRegex(output, "the gain counts from the next evaluation.*0 removed and 0 added")
         self.assertEqual([step["earned"] for step in rlhf.load_run("run").metrics], [1, 2, 3, 4])
         self.assertRegex(output, "change 0 .*iteration 3 → 4")
 
@@ -316,7 +341,7 @@ class Stages(Scene):
                 words = ["check", "dpo", f"base=exported{index}", "pairs=pairs.jsonl", "--format=json"]
                 lines = command(*words, *second)[1].splitlines()
                 [warning] = [json.loads(line) for line in lines if "R435" in line]
-                advised = shlex.split(re.search("give `(.*)`", warning["help"])[1])
+                advised = shlex.split(" ".join(re.findall("`(.*)`", warning["help"])))
                 self.assertNotIn("R435", succeed(*words, *advised))
 
     def test_run_names_a_dropped_stop_string_and_a_branch_its_new_system_message(self):
@@ -340,11 +365,24 @@ class Stages(Scene):
         output = succeed("run", "sft", *SMALL[1:], "base=second", "demos=moved.jsonl", "held=0.5", "steps=1")
         self.assertRegex(output.replace(" │", ""), "`first` may have .* 6 of 12 have")
 
+    def test_parent_is_compared_without_system_messages_and_named_if_its_file_has_changed(self):
+        system = {"role": "system", "content": "be brief"}
+        chats = [{"messages": [system, *conversation(row["prompt"], "a")]} for row in rows()]
+        write_rows("demos.jsonl", chats)
+        self.train(*self.sft, out="first")
+        words = ["run", "dpo", *SMALL[1:], "base=first", "pairs=pairs.jsonl", "held=0.25", "system=be brief", "steps=1"]
+        self.assertIn("6 of 6 have", succeed(*words).replace(" │", ""))
+
+        write_rows("demos.jsonl", [{"prompt": "other", "completion": "a"}])
+        self.assertIn("has changed or is gone since `first` trained on it", succeed(*words).replace(" │", ""))
+
     def test_branch_with_another_program_names_its_reference_its_settings_and_the_new_stage(self):
         self.train(*self.sft, out="first")
         output = succeed("run", "dpo", "--from=first", "pairs=pairs.jsonl", "steps=3").replace(" │", "")
         self.assertIn("the reference `anchor` is the model from before `first` trained it", output)
-        self.assertRegex(output, "the parent's settings: [^;]*`lr=0.001`.*`rlhf run dpo base=first` starts a new stage")
+        self.assertRegex(
+            output, "the parent's settings: [^;]* lr=0.001 .*`base=first` in place of `--from` starts a new stage"
+        )
 
         self.assertEqual(
             self.train("dpo", *SMALL[1:], "base=first", "pairs=pairs.jsonl", "steps=1").metrics[0]["margin"], 0

@@ -42,7 +42,7 @@ use serde::Serialize;
 
 use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
-pub use local_code::{local_code, reward_code};
+pub use local_code::{loads_unnamed_code, local_code, reward_code};
 pub use preview::{DataPreview, Preview};
 pub use prompts::{common_prefix_tokens, prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};

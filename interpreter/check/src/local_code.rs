@@ -14,6 +14,9 @@ use crate::rule::python_names::{children, parse};
 /// Extensions of the arguments of a command that are code. Other files may be its output.
 const SCRIPTS: [&str; 14] = ["py", "sh", "bash", "js", "mjs", "ts", "rb", "pl", "lua", "jl", "R", "jar", "awk", "jq"];
 
+/// The means by which Python loads a file that no `import` statement names, or finds it in another folder.
+const LOADERS: [&str; 5] = ["importlib", "__import__", "runpy", "sys.path", "exec("];
+
 /// Bytes above which a file is not taken for Python source.
 const MAX_SOURCE_BYTES: u64 = 4 << 20;
 
@@ -40,6 +43,15 @@ pub fn reward_code(rewards: &[Reward], folder: &Path) -> BTreeSet<PathBuf> {
         }
     }
     code_files
+}
+
+/// Whether a file of a reward may load further code in a way that [`reward_code`] does not follow.
+pub fn loads_unnamed_code(reward: &Reward, folder: &Path) -> bool {
+    let files = reward_code(std::slice::from_ref(reward), folder).into_iter();
+    let mut texts = files
+        .filter(|path| path.metadata().is_ok_and(|file| file.len() <= MAX_SOURCE_BYTES))
+        .flat_map(|path| untrusted::read(&path));
+    texts.any(|text| LOADERS.iter().any(|loader| text.contains(loader)))
 }
 
 /// The code files that a reward's declaration names: its Python files, or the scripts and `-m` modules in its command.

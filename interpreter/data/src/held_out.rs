@@ -141,6 +141,6 @@ fn conversation_hash(data: &Data, row: &Row, opening: u64) -> Option<u64> {
 }
 
 fn prompt_hash(data: &Data, row: &Row) -> Option<u64> {
-    let content = prompt_key::opening(data, row, prompt_key::columns_by_name(data))?;
+    let content = prompt_key::opening(data, row, prompt_key::columns_by_name(data), None)?;
     Sha256::digest(content).first_chunk().copied().map(u64::from_be_bytes)
 }

@@ -1,9 +1,12 @@
 //! The key under which rows count as the same prompt. The held-out split keeps such rows together, and the check for leaks
 //! reports them if they are on both sides.
 //!
+//! The check knows more than the split: which columns the program's prompts read, and that a setting may supply a system message
+//! which another file has in its rows. So it chooses its own columns, and leaves system messages out.
+//!
 //! Stored runs resume on the split, so the content of a key must never change.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use rlhf_graph::{Column, Data, Elem};
 use serde_json::Value as Json;
@@ -26,8 +29,13 @@ pub(crate) fn columns_by_name(data: &Data) -> impl Iterator<Item = &Column> {
     })
 }
 
-/// The content of a row's prompt in `columns`, with its images; `None` if the row has none of the declared columns, or no form.
-pub(crate) fn opening<'d>(data: &'d Data, row: &Row, columns: impl Iterator<Item = &'d Column>) -> Option<Vec<u8>> {
+/// The content of a row's prompt in `columns`, with its images and without the messages of an `ignored_role`; `None` if the row has none of the declared columns, or no form.
+pub(crate) fn opening<'d>(
+    data: &'d Data,
+    row: &Row,
+    columns: impl Iterator<Item = &'d Column>,
+    ignored_role: Option<&str>,
+) -> Option<Vec<u8>> {
     if cells(row, data.columns.iter()).next().is_none() || row.reading.error.is_some() {
         return None;
     }
@@ -35,9 +43,10 @@ pub(crate) fn opening<'d>(data: &'d Data, row: &Row, columns: impl Iterator<Item
     let mut content = vec![];
     for (column, cell) in cells(row, columns) {
         match cell {
-            // A whole conversation has its prompt before the first answer.
-            Json::Array(messages) if column.elem == Elem::Chat && !has_named_prompt(data) => {
-                for message in messages.iter().take_while(|message| !is_answer(message)) {
+            Json::Array(messages) if column.elem == Elem::Chat => {
+                // A whole conversation has its prompt before the first answer.
+                let prompt = messages.iter().take_while(|message| has_named_prompt(data) || !is_answer(message));
+                for message in prompt.filter(|message| ignored_role.is_none_or(|role| message["role"] != role)) {
                     append_content(message, &mut content);
                 }
             }
@@ -72,11 +81,13 @@ pub(crate) fn whole_cells<'d>(row: &Row, columns: impl Iterator<Item = &'d Colum
     content
 }
 
-fn cells<'d, 'r>(
+/// The cells that a row has of some `columns`.
+pub(crate) fn cells<'d, 'r>(
     row: &'r Row,
     columns: impl Iterator<Item = &'d Column>,
 ) -> impl Iterator<Item = (&'d Column, &'r Json)> {
-    columns.filter_map(|column| Some((column, row.object.get(&column.source)?)))
+    // Rows have few columns, so comparing their names is faster than hashing one.
+    columns.filter_map(|column| Some((column, row.object.iter().find(|(name, _)| **name == column.source)?.1)))
 }
 
 fn has_named_prompt(data: &Data) -> bool {
@@ -92,12 +103,20 @@ fn append_content(cell: &Json, content: &mut Vec<u8>) {
     match cell {
         Json::Null => {}
         Json::String(text) if text.trim().is_empty() => {}
-        Json::String(text) => content.extend(text.trim().bytes().chain([0])),
+        Json::String(text) => {
+            content.reserve(text.len() + 1);
+            content.extend_from_slice(text.trim().as_bytes());
+            content.push(0);
+        }
         Json::Bool(_) | Json::Number(_) => content.extend(cell.to_string().bytes().chain([0])),
         Json::Array(items) => items.iter().for_each(|item| append_content(item, content)),
         Json::Object(fields) => {
-            for name in BTreeSet::from_iter(fields.keys().filter(|name| *name != "role" && *name != EARLIER_MESSAGES)) {
-                append_content(&fields[name], content);
+            let read = || fields.iter().filter(|(name, _)| *name != "role" && *name != EARLIER_MESSAGES);
+            // Most messages have only their content, and need no sorting.
+            if read().is_sorted_by_key(|(name, _)| name) {
+                read().for_each(|(_, field)| append_content(field, content));
+            } else {
+                BTreeMap::from_iter(read()).into_values().for_each(|field| append_content(field, content));
             }
         }
     }

@@ -29,6 +29,8 @@ pub struct Leak {
     /// The held-out rows that were compared, and those of them whose prompt was trained on.
     pub held_out: usize,
     pub leaked: usize,
+    /// Whether all training rows were compared.
+    pub is_complete: bool,
     /// The position of the first of those, for messages.
     pub first: String,
 }
@@ -41,22 +43,24 @@ impl Leak {
             LoadedData::new(trained.graph, trained.scope, trained.id)?,
         );
         held_out.for_each(&mut |row| overlap.observe_held_out(row))?;
-        trained.for_each(&mut |row| overlap.observe_trained(row))?;
+        let is_complete = trained.for_each(&mut |row| overlap.observe_trained(row))?;
 
         let leaked = overlap.leaked(&SeenRows { is_complete: true, kept: &[] });
         let first = leaked.first()?.describe(&held_out.located.path);
-        Some(Leak { held_out: overlap.held_out_rows(), leaked: leaked.len(), first })
+        Some(Leak { held_out: overlap.held_out_rows(), leaked: leaked.len(), is_complete, first })
     }
 }
 
 impl ScopeRows<'_> {
-    fn for_each(&self, visit: &mut (dyn FnMut(&Row) + Send)) -> Option<()> {
+    /// Visits the rows, and returns whether they were all of them.
+    fn for_each(&self, visit: &mut (dyn FnMut(&Row) + Send)) -> Option<bool> {
         let files = data_files(&self.located, self.folder).ok()?;
         let side = Side::of(&files, self.split.as_ref()).ok()?;
         let mut visitor = Visitor { visit, rows: 0 };
-        files
-            .iter()
-            .try_for_each(|file| feed(&file.data, &file.path, Extent::All, side.as_ref(), &mut visitor).ok().map(drop))
+        for file in &files {
+            feed(&file.data, &file.path, Extent::All, side.as_ref(), &mut visitor).ok()?;
+        }
+        Some(!visitor.full())
     }
 }
 

@@ -27,6 +27,7 @@ struct RowKey {
     opening: u64,
     /// The digest that tells rows with one opening apart: of their later questions, or else of all cells in use.
     rest: u64,
+    has_later_questions: bool,
 }
 
 /// The held-out rows with one opening.
@@ -78,15 +79,17 @@ impl<'a> LoadedData<'a> {
     }
 
     fn opening(&self, row: &Row) -> Option<u64> {
-        let has_prompt = self.questions.iter().all(|column| row.object.contains_key(&column.source));
-        let content = prompt_key::opening(self.data, row, self.questions.iter().copied()).filter(|_| has_prompt)?;
+        let has_prompt = prompt_key::cells(row, self.questions.iter().copied()).count() == self.questions.len();
+        let content = prompt_key::opening(self.data, row, self.questions.iter().copied(), Some("system"))
+            .filter(|_| has_prompt)?;
         Some(XxHash64::oneshot(0, &content))
     }
 
     fn key(&self, row: &Row, opening: u64) -> RowKey {
-        let rest = prompt_key::later_questions(self.data, row)
-            .unwrap_or_else(|| prompt_key::whole_cells(row, self.used.iter().copied()));
-        RowKey { opening, rest: XxHash64::oneshot(opening, &rest) }
+        let later_questions = prompt_key::later_questions(self.data, row);
+        let has_later_questions = later_questions.is_some();
+        let rest = later_questions.unwrap_or_else(|| prompt_key::whole_cells(row, self.used.iter().copied()));
+        RowKey { opening, rest: XxHash64::oneshot(opening, &rest), has_later_questions }
     }
 }
 
@@ -119,7 +122,7 @@ impl<'a> Overlap<'a> {
         if let Some(key) = key {
             let opening = self.openings.entry(key.opening).or_default();
             opening.rests.insert(key.rest);
-            opening.has_later_questions |= prompt_key::later_questions(self.test.data, row).is_some();
+            opening.has_later_questions |= key.has_later_questions;
         }
         self.held_out.push((key, Place::of(row)));
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
-use rlhf_lang::graph::{RewardColumns, RewardSource};
+use rlhf_lang::graph::{DataId, Graph, RewardColumns, RewardSource, Scope};
 use rlhf_plan::job::{BEST, EARLIER_BEST, Job};
 use rlhf_reports::{Change, Input, InputKind};
 
@@ -18,9 +18,6 @@ use super::validate::Validated;
 use crate::error::as_warning;
 use crate::run_dir::inputs;
 use crate::run_dir::manifest::Manifest;
-
-const NEW_BASELINE: &str =
-    "the gain counts from the next evaluation; `rlhf run --from` would evaluate a baseline at once";
 
 /// The inputs as they were before a launch.
 #[derive(Default)]
@@ -67,9 +64,13 @@ impl LaunchInputs {
             }
         }
 
-        let has_new_measure = !changed.is_empty() && after_edits(changed.clone()).changes_evaluations();
+        let has_unknown_changes = !manifest.has_cells_ids && has_edited_reward_cells(&run.graph, job, &changed);
+        let has_new_measure =
+            has_unknown_changes || (!changed.is_empty() && after_edits(changed.clone()).changes_evaluations());
         if has_new_measure {
-            reporter.notice(NEW_BASELINE);
+            reporter.notice(
+                "the gain counts from the next evaluation; `rlhf run --from` would evaluate a baseline at once",
+            );
         }
         job.keep.restarts_best = has_new_measure;
 
@@ -84,19 +85,10 @@ impl LaunchInputs {
     }
 
     /// Notes that the ranks have found other held-out rows than before.
-    pub fn note_other_rows(&mut self, job: &Job, manifest: &Manifest, reporter: &mut Reporter) {
+    pub fn note_other_rows(&mut self) {
         self.change.other_rows_from = Some(self.next_evaluation);
         if self.change.items.is_empty() {
             self.change.items.push("the held-out rows were edited".into());
-        }
-
-        // An evaluation from before format 8 does not tell whether a row has changed in a cell that only a reward reads.
-        let has_hidden_cells = job.reward_columns.iter().any(|columns| *columns != RewardColumns::default());
-        if !manifest.has_cells_ids
-            && has_hidden_cells
-            && self.change.measured_from.replace(self.next_evaluation).is_none()
-        {
-            reporter.notice(NEW_BASELINE);
         }
     }
 
@@ -147,6 +139,17 @@ impl LaunchInputs {
         }
         Ok(())
     }
+}
+
+/// Whether a held-out file has changed from which rewards take columns. An evaluation from before format 8 does not record
+/// those cells, so its rows cannot be paired with later ones.
+fn has_edited_reward_cells(graph: &Graph, job: &Job, changed: &[&Input]) -> bool {
+    let mut evaluated = (0..graph.evals.len() as u32).flat_map(|eval| graph.loads(Scope::Eval(eval)));
+    evaluated.any(|(DataId(index), ..)| {
+        let name = inputs::data_name(&graph.data[index as usize]);
+        job.reward_columns[index as usize] != RewardColumns::default()
+            && changed.iter().any(|input| input.kind == InputKind::Data && input.path == name)
+    })
 }
 
 fn resumed_warning(input: &Input) -> Option<Diagnostic> {

@@ -224,8 +224,8 @@ impl Launch {
                         (Event::Fallbacks { fallbacks }, Some(manifest)) => {
                             manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone())
                         }
-                        (Event::OtherHeldOutRows, Some(manifest)) => {
-                            self.inputs.note_other_rows(&self.job, manifest, reporter);
+                        (Event::OtherHeldOutRows, _) => {
+                            self.inputs.note_other_rows();
                             Ok(())
                         }
                         (Event::Ready { .. }, Some(manifest)) if rank == local.first => {

@@ -123,6 +123,11 @@ pub fn is_same_rows(a: &Data, b: &Data) -> bool {
     data_name(a) == data_name(b) && a.options.part == b.options.part
 }
 
+/// The checksum that the files of a dataset have now, if they exist.
+pub fn data_digest(data: &Data, folder: &Path) -> Option<String> {
+    digests(InputKind::Data, rlhf_check::data_paths(data, folder))?.pop().map(|file| file.digest)
+}
+
 /// The checksum that a file of code has now, if it exists. `folder` is the program's.
 pub fn current_digest(code: &Input, folder: &Path) -> Option<String> {
     let mut files = digests(InputKind::Code, vec![folder.join(&code.path)]).unwrap_or_default();

@@ -212,11 +212,18 @@ impl Manifest {
     /// Records the inputs that a job has read, and the files that its workers have imported so far.
     pub fn record_inputs(&mut self, job: &Job, read: &BTreeSet<Input>) -> io::Result<()> {
         let dir = Path::new(&job.out);
-        for input in read.iter().cloned().chain(inputs::imported(dir, Path::new(&job.base))) {
-            let is_replaced = |known: &Input| known.is_same_file(&input) && *known != input;
+        for input in read {
+            let is_replaced = |known: &Input| known.is_same_file(input) && known != input;
             self.replaced_inputs.extend(self.inputs.iter().filter(|known| is_replaced(known)).cloned());
             self.inputs.retain(|known| !is_replaced(known));
-            self.inputs.insert(input);
+            self.inputs.insert(input.clone());
+        }
+
+        // A known file keeps its version. A launch that is killed while it loads has imported an edit, but not recorded it.
+        for input in inputs::imported(dir, Path::new(&job.base)) {
+            if !self.inputs.iter().any(|known| known.is_same_file(&input)) {
+                self.inputs.insert(input);
+            }
         }
         self.save(dir)
     }

@@ -3,8 +3,10 @@
 use std::rc::Rc;
 
 use rlhf_graph::{Append, DataId, NodeKind, Scope, StateId};
+use rlhf_plan::job::Event;
 
 use super::schedule::Schedule;
+use crate::events;
 use crate::fault::Result;
 use crate::save::Position;
 
@@ -30,12 +32,22 @@ impl Schedule<'_> {
                     || graph.kinds().any(|kind| matches!(kind, NodeKind::Append(append) if is_from_rows(append)))
             };
             let pools = stored.pools.iter_mut().filter(|(pool, _)| is_filled_from_rows(**pool));
-            for (_, pool) in pools {
+            for (id, pool) in pools {
+                let entries = pool.0.len();
                 pool.0.retain(|_, entry| {
                     let Some(row) = moved.get(entry.source).copied().flatten() else { return false };
                     Rc::make_mut(entry).source = row as usize;
                     true
                 });
+
+                let lost = entries - pool.0.len();
+                if lost > 0 && self.setup.rank == 0 {
+                    let name = &graph.data[id.0 as usize].name;
+                    let text = format!(
+                        "pool  `{name}` loses {lost} of its {entries} entries, whose rows were changed or removed"
+                    );
+                    events::emit(Event::Note { text });
+                }
             }
         }
         Ok(())

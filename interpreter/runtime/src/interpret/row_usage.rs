@@ -15,7 +15,7 @@ use crate::data;
 use crate::events;
 use crate::fault::Fault;
 
-/// The use of a row since the ranks started. A later variant overrides an earlier one.
+/// The use of a row since the ranks started. A later variant overrides an earlier one, and uses add up.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RowUsage {
     Unread,

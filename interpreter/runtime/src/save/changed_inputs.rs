@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_graph::{DataId, Init, ModelId, ModelKind, Scope};
+use rlhf_graph::{DataId, Init, ModelId, ModelKind, RewardColumns, Scope};
 use rlhf_plan::job::Event;
 use rlhf_workers::process::UserCode;
 
@@ -76,6 +76,13 @@ impl Saver<'_> {
                 continue;
             }
 
+            if !self.setup.epochs.contains_key(&id)
+                && !self.has_other_held_out_rows()
+                && !self.setup.tables[id.0 as usize].has_images()
+            {
+                continue;
+            }
+
             let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
             let message = format!("`{}`{images} has changed since the run read it", data.path);
             let message = message
@@ -121,21 +128,23 @@ impl Saver<'_> {
             Some(moved) => {
                 let remaining = moved.iter().flatten().count();
                 let added = self.setup.tables[data.0 as usize].rows() - remaining;
-                let has_pool = self.setup.graph.data.iter().any(|data| data.pool.is_some());
-                let pools = if has_pool && remaining < moved.len() {
-                    "; pools lose the entries of the removed rows"
+                let columns = self.setup.job.reward_columns.get(data.0 as usize);
+                let has_unknown_cells = self.resumed.reward_columns.is_empty()
+                    && columns.is_some_and(|columns| *columns != RewardColumns::default());
+                let caveat = if has_unknown_cells {
+                    ". An earlier version saved this state, so a change of a cell that only a reward reads is not seen"
                 } else {
                     ""
                 };
                 format!(
-                    "{} removed and {added} added; the others keep their state, and whether this epoch has used them{pools}",
+                    "{} removed and {added} added; the others keep their state, and whether this epoch has used them{caveat}",
                     moved.len() - remaining
                 )
             }
             None if self.setup.epochs.contains_key(&data) => {
                 "an earlier version saved only their positions, so this epoch may repeat some and miss others".into()
             }
-            None => "a gain counts only the rows that have not changed".into(),
+            None => "held-out rows have changed, and a gain counts only the unchanged ones".into(),
         }
     }
 }

@@ -250,7 +250,7 @@ impl Directory {
                 Ok(index.finish()?)
             }
             DirectoryKind::Model(export) => export.write_description(dir),
-            DirectoryKind::Adapter(export, ..) => export.write_tokenizer(dir),
+            DirectoryKind::Adapter(export, ..) => export.write_adapter_text_files(dir),
         }
     }
 }

@@ -113,8 +113,8 @@ impl Export {
         write_json(&dir.join(files::CONFIG), &config)
     }
 
-    /// Writes the files that concern text, which an adapter's directory has too.
-    pub fn write_tokenizer(&self, dir: &Path) -> Result<()> {
+    /// Writes the tokenizer, the templates and the generation settings into the directory of an adapter.
+    pub fn write_adapter_text_files(&self, dir: &Path) -> Result<()> {
         let config = self.config()?;
         let padding = self.source.write_text_files(dir, self.model_config.head, &config)?;
 

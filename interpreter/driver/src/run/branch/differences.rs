@@ -34,7 +34,7 @@ pub struct Differences {
     pub anew: Vec<String>,
     /// The params that the parent was given and the branch was not, as `name=value`.
     pub inherited_params: Vec<String>,
-    /// The command that starts a new stage from the parent's model, if the branch has another program.
+    /// The advice on how to start a new stage, if the branch has another program.
     pub new_stage: Option<String>,
     pub warnings: Vec<Diagnostic>,
 }
@@ -137,16 +137,15 @@ impl<'a> Comparison<'a> {
                 self.parent.dir.display(),
                 policy.name
             );
-            let help =
-                format!("`{}` starts a new stage, whose reference is the trained model", self.new_stage_command());
+            let help = self.new_stage_advice();
             self.found.warnings.push(as_warning(Diagnostic::bare(NO_CODE, message).help(help)));
         }
     }
 
-    fn new_stage_command(&self) -> String {
-        let program = if self.program.is_shipped() { &self.program.stem } else { &self.program.name };
+    /// The advice on how to start a new stage from the parent's model.
+    fn new_stage_advice(&self) -> String {
         let base = shell::quoted(&self.parent.dir.display().to_string());
-        format!("rlhf run {} base={base}", shell::quoted(program))
+        format!("`base={base}` in place of `--from` starts a new stage, whose reference is the trained model")
     }
 
     fn note_trained(&mut self, model: &Model) {
@@ -218,7 +217,7 @@ impl<'a> Comparison<'a> {
         let stored = &self.parent.program;
         if stored.stem != self.program.stem {
             self.found.changed.push(format!("the program `{}` → `{}`", stored.stem, self.program.stem));
-            self.found.new_stage = Some(self.new_stage_command());
+            self.found.new_stage = Some(self.new_stage_advice());
         } else if !same_code(&stored.text, &self.program.text) {
             self.found.changed.push(format!("`{}` was edited", self.program.name));
         }
@@ -238,7 +237,8 @@ impl<'a> Comparison<'a> {
         };
         let inherited = after.params.iter().filter(|param| self.program.inherited.contains_key(&param.name));
         let given = inherited.filter(|param| param.overridden && param.source() != Some(NO_DATA));
-        self.found.inherited_params = given.map(|param| format!("`{}={}`", param.name, shown(param))).collect();
+        self.found.inherited_params =
+            given.map(|param| format!("{}={}", param.name, shell::quoted(&shown(param)))).collect();
 
         for new in &after.params {
             let is_same = |old: &Param| match old.source().zip(new.source()) {

@@ -127,9 +127,7 @@ impl NewBranch {
         if !found.inherited_params.is_empty() {
             lines.push(format!("      the parent's settings: {}", found.inherited_params.join(" ")));
         }
-        lines.extend(found.new_stage.iter().map(|command| {
-            format!("      a branch continues its parent; `{command}` starts a new stage, with that program's defaults")
-        }));
+        lines.extend(found.new_stage.iter().map(|advice| format!("      a branch continues its parent; {advice}")));
         lines
     }
 }

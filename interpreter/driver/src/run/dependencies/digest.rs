@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 
 /// A string literal, which may contain anything, or a span, or an id.
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
-    let id = r"\b(AxisId|DataId|ExprRef|ModelId|RewardId|RolloutId|StateId|ValueId)\((\d+)\)";
+    let id = r"\b(\w+Id|ExprRef)\((\d+)\)";
     rlhf_text::pattern(&format!(r#""(?:[^"\\]|\\.)*"|(Span) \{{[^}}]*\}}|{id}"#))
 });
 
@@ -70,7 +70,8 @@ impl<'a> Upstream<'a> {
             "RewardId" => self.reward(RewardId(id)),
             "RolloutId" => self.rollout(RolloutId(id)),
             "StateId" => self.state(StateId(id)),
-            _ => self.value(ValueId(id)),
+            "ValueId" => self.value(ValueId(id)),
+            _ => unreachable!("`{kind}` is an id of the graph, and needs a description here"),
         }
     }
 

@@ -114,7 +114,11 @@ pub fn readers(graph: &Graph, folder: &Path, edited: &[&Input]) -> BTreeSet<Stri
             let is_attributed = inputs::code_paths(&graph.rewards, folder).contains(&input.path);
             let readers = graph.rewards.iter().filter(|reward| match reward.source {
                 RewardSource::Http { .. } => false,
-                _ => !is_attributed || inputs::code_paths(std::slice::from_ref(reward), folder).contains(&input.path),
+                _ => {
+                    !is_attributed
+                        || inputs::code_paths(std::slice::from_ref(reward), folder).contains(&input.path)
+                        || rlhf_check::loads_unnamed_code(reward, folder)
+                }
             });
             names.extend(readers.map(|reward| reward.name.clone()));
         }

@@ -38,27 +38,37 @@ fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Op
     let program_folder = ancestor.program().ok()?.folder;
     let recorded = ancestor.manifest().ok()?.inputs;
 
+    let name = ancestor.path().display();
+    let held = &held_out.located;
+    let warning = |message: String| Diagnostic::warning(Code::TrainTestOverlap, held.path_span, message);
+
     graph.loads(Scope::Step).filter(|(id, ..)| graph.pool(*id).is_none()).find_map(|(id, ..)| {
         // If the held-out file has the checksum of the training file, it is that file, wherever that was.
         let data = &graph.data[id.0 as usize];
-        let is_same_file = data_input(data, &recorded).zip(input).is_some_and(|(a, b)| a.sha256 == b.sha256);
-        let (located, folder) = if is_same_file {
-            (Data { path: held_out.located.path.clone(), ..data.clone() }, held_out.folder)
+        let checksum = data_input(data, &recorded).map(|input| &input.sha256);
+        let is_same_file = checksum.is_some() && checksum == input.map(|input| &input.sha256);
+        let (location, folder) = if is_same_file {
+            (Some(Data { path: held.path.clone(), ..data.clone() }), held_out.folder)
         } else {
-            (located(data, &program_folder)?, &*program_folder)
+            (located(data, &program_folder), &*program_folder)
         };
-        let trained =
-            ScopeRows { graph: &graph, scope: Scope::Step, id, located, folder, split: ancestor.stored_split() };
-        let Leak { held_out: rows, leaked, first } = Leak::between(held_out, &trained)?;
 
-        let message = format!(
-            "`{}` may have trained on rows that `{}` holds out: {leaked} of {rows} have a prompt that is in `{}`",
-            ancestor.path().display(),
-            held_out.located.name,
-            data.path
-        );
-        let help = format!("the first is {first}; evaluate on prompts that neither run trains on");
-        Some(Diagnostic::warning(Code::TrainTestOverlap, held_out.located.path_span, message).help(help))
+        let split = ancestor.stored_split();
+        let trained = location.map(|located| ScopeRows { graph: &graph, scope: Scope::Step, id, located, folder, split });
+        if let Some(Leak { held_out: rows, leaked, is_complete, first }) = trained.and_then(|trained| Leak::between(held_out, &trained)) {
+            let bound = if is_complete { "" } else { "at least " };
+            let message = format!(
+                "`{name}` may have trained on rows that `{}` holds out: {bound}{leaked} of {rows} have a prompt that is in `{}`",
+                held.name, data.path
+            );
+            return Some(warning(message).help(format!("the first is {first}; evaluate on prompts that neither run trains on")));
+        }
+
+        let has_changed = !is_same_file && checksum.is_some() && inputs::data_digest(data, &program_folder).as_ref() != checksum;
+        has_changed.then(|| {
+            let message = format!("`{}` has changed or is gone since `{name}` trained on it, so it may have had rows that `{}` holds out", data.path, held.name);
+            warning(message).help("rows that were moved out of that file have been trained on; if there are none, ignore this")
+        })
     })
 }
 

@@ -9,13 +9,16 @@ use rlhf_lang::display::abridged;
 use rlhf_lang::graph::{Graph, Init, ModelId, NodeKind};
 use serde_json::{Value as Json, json};
 
-use crate::run_dir::prompting::Prompting;
+use crate::run_dir::prompting::{self, Prompting};
+use crate::run_dir::saved_model::SavedModel;
 use crate::{RunDir, shell};
 
 /// The template option that the setting `thinking` sets.
 const THINKING: &str = "enable_thinking";
-/// Characters of a setting that the help spells out at most.
-const MAX_SETTING_CHARS: usize = 400;
+/// Characters of the description of one difference.
+const MAX_DESCRIPTION_CHARS: usize = 400;
+/// Characters of a value that the help spells out at most. A longer one would be wrapped, and could not be copied.
+const MAX_SETTING_CHARS: usize = 50;
 
 /// One way in which the prompts differ.
 struct Difference {
@@ -43,7 +46,9 @@ pub fn compare_with_checkpoints(graph: &Graph, folder: &Path) -> Vec<Diagnostic>
             let description = "it had the chat template that is saved with it, which `template=` replaces here".into();
             differences.push(Difference { description, setting: Some(("template", String::new())) });
         }
-        warnings.extend(warning(graph, id, &format!("the run that made `{name}`"), differences));
+        let of_run = SavedModel::find(&checkpoint).map(|model| model.run);
+        let record = of_run.unwrap_or(checkpoint).join(prompting::FILE);
+        warnings.extend(warning(graph, id, &format!("the run that made `{name}`"), &record, differences));
     }
     warnings
 }
@@ -52,9 +57,15 @@ pub fn compare_with_checkpoints(graph: &Graph, folder: &Path) -> Vec<Diagnostic>
 pub fn compare_with_run(graph: &Graph, folder: &Path, parent: &RunDir) -> Vec<Diagnostic> {
     let recorded = Prompting::of_run(parent).unwrap_or_default();
     let origin = format!("`{}`", parent.path().display());
-    let models = (0..).map(ModelId).zip(&graph.models).filter(|(_, model)| model.optim.is_some());
-    let first = models.filter_map(|(id, model)| Some((id, recorded.get(&model.name)?))).take(1);
-    first.filter_map(|(id, earlier)| warning(graph, id, &origin, differences(graph, folder, id, earlier))).collect()
+    let mut models = (0..).map(ModelId).zip(&graph.models).filter(|(_, model)| model.optim.is_some());
+    let Some((id, earlier)) = models.find_map(|(id, model)| Some((id, recorded.get(&model.name)?))) else {
+        return vec![];
+    };
+
+    // The model's checkpoint is not the cause, so nothing is underlined.
+    let found =
+        warning(graph, id, &origin, &parent.path().join(prompting::FILE), differences(graph, folder, id, earlier));
+    Vec::from_iter(found.map(|warning| Diagnostic { labels: vec![], ..warning }))
 }
 
 fn differences(graph: &Graph, folder: &Path, id: ModelId, earlier: &Prompting) -> Vec<Difference> {
@@ -107,29 +118,37 @@ fn listed(texts: &[String]) -> String {
     }
 }
 
-/// `origin` names the run that has prompted the model before.
-fn warning(graph: &Graph, id: ModelId, origin: &str, differences: Vec<Difference>) -> Option<Diagnostic> {
+/// `origin` names the run that has prompted the model before, and `record` is its `prompting.json`.
+fn warning(
+    graph: &Graph,
+    id: ModelId,
+    origin: &str,
+    record: &Path,
+    differences: Vec<Difference>,
+) -> Option<Diagnostic> {
     let model = graph.model(id);
-    let descriptions = Vec::from_iter(differences.iter().map(|found| abridged(&found.description, MAX_SETTING_CHARS)));
+    let descriptions =
+        Vec::from_iter(differences.iter().map(|found| abridged(&found.description, MAX_DESCRIPTION_CHARS)));
     if descriptions.is_empty() {
         return None;
     }
     let message = format!("`{}` is prompted differently than in {origin}: {}", model.name, descriptions.join("; "));
 
     let argument = |difference: &Difference| {
-        let (name, value) = difference.setting.as_ref()?;
-        let is_param = graph.params.iter().any(|param| param.name == *name);
-        let value = if value.len() > MAX_SETTING_CHARS { "TEXT".into() } else { shell::quoted(&secrets::mask(value)) };
-        is_param.then(|| format!("{name}={value}"))
+        let (name, value) =
+            difference.setting.as_ref().filter(|(name, _)| graph.params.iter().any(|param| param.name == *name))?;
+        Some(if value.len() > MAX_SETTING_CHARS || value.contains(char::is_control) {
+            format!("`{name}=` with the text in {}", record.display())
+        } else {
+            format!("`{name}={}`", shell::quoted(&secrets::mask(value)))
+        })
     };
     let help = match differences.iter().map(argument).collect::<Option<Vec<_>>>() {
-        Some(arguments) => {
-            format!("to prompt it as before, give `{}`; its prompting.json has the record", arguments.join(" "))
-        }
-        None => {
-            "to prompt it as before, change the prompts of the program or its rows; its prompting.json has the record"
-                .into()
-        }
+        Some(arguments) => format!("to prompt it as before, give\n{}", arguments.join("\n")),
+        None => format!(
+            "to prompt it as before, change the program or its rows; {} says how it was prompted",
+            record.display()
+        ),
     };
     let span = model.kind.checkpoint_at().map_or(model.span, |(_, span)| span);
     Some(Diagnostic::warning(Code::PromptedUnlikeBase, span, message).help(help))
