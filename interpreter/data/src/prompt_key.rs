@@ -29,7 +29,9 @@ pub(crate) fn columns_by_name(data: &Data) -> impl Iterator<Item = &Column> {
     })
 }
 
-/// The content of a row's prompt in `columns`, with its images and without the messages of an `ignored_role`; `None` if the row has none of the declared columns, or no form.
+/// The content of a row's prompt in `columns`, with its images and without the messages of an `ignored_role`.
+///
+/// It is `None` if the row has none of the declared columns, or no form.
 pub(crate) fn opening<'d>(
     data: &'d Data,
     row: &Row,

@@ -38,10 +38,7 @@ fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Op
     let program_folder = ancestor.program().ok()?.folder;
     let recorded = ancestor.manifest().ok()?.inputs;
 
-    let name = ancestor.path().display();
     let held = &held_out.located;
-    let warning = |message: String| Diagnostic::warning(Code::TrainTestOverlap, held.path_span, message);
-
     graph.loads(Scope::Step).filter(|(id, ..)| graph.pool(*id).is_none()).find_map(|(id, ..)| {
         // If the held-out file has the checksum of the training file, it is that file, wherever that was.
         let data = &graph.data[id.0 as usize];
@@ -54,22 +51,39 @@ fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Op
         };
 
         let split = ancestor.stored_split();
-        let trained = location.map(|located| ScopeRows { graph: &graph, scope: Scope::Step, id, located, folder, split });
-        if let Some(Leak { held_out: rows, leaked, is_complete, first }) = trained.and_then(|trained| Leak::between(held_out, &trained)) {
-            let bound = if is_complete { "" } else { "at least " };
-            let message = format!(
-                "`{name}` may have trained on rows that `{}` holds out: {bound}{leaked} of {rows} have a prompt that is in `{}`",
-                held.name, data.path
-            );
-            return Some(warning(message).help(format!("the first is {first}; evaluate on prompts that neither run trains on")));
+        let trained =
+            location.map(|located| ScopeRows { graph: &graph, scope: Scope::Step, id, located, folder, split });
+        if let Some(leak) = trained.and_then(|trained| Leak::between(held_out, &trained)) {
+            return Some(leak_warning(&leak, held, data, ancestor));
         }
 
-        let has_changed = !is_same_file && checksum.is_some() && inputs::data_digest(data, &program_folder).as_ref() != checksum;
-        has_changed.then(|| {
-            let message = format!("`{}` has changed or is gone since `{name}` trained on it, so it may have had rows that `{}` holds out", data.path, held.name);
-            warning(message).help("rows that were moved out of that file have been trained on; if there are none, ignore this")
-        })
+        let has_changed = !is_same_file && inputs::data_digest(data, &program_folder).as_ref() != Some(checksum?);
+        has_changed.then(|| changed_file_warning(held, data, ancestor))
     })
+}
+
+fn leak_warning(leak: &Leak, held: &Data, trained: &Data, ancestor: &RunDir) -> Diagnostic {
+    let Leak { held_out, leaked, is_complete, first } = leak;
+    let bound = if *is_complete { "" } else { "at least " };
+    let message = format!(
+        "`{}` may have trained on rows that `{}` holds out: {bound}{leaked} of {held_out} have a prompt that is in `{}`",
+        ancestor.path().display(),
+        held.name,
+        trained.path
+    );
+    Diagnostic::warning(Code::TrainTestOverlap, held.path_span, message)
+        .help(format!("the first is {first}; evaluate on prompts that neither run trains on"))
+}
+
+fn changed_file_warning(held: &Data, trained: &Data, ancestor: &RunDir) -> Diagnostic {
+    let message = format!(
+        "`{}` has changed or is gone since `{}` trained on it, so it may have had rows that `{}` holds out",
+        trained.path,
+        ancestor.path().display(),
+        held.name
+    );
+    Diagnostic::warning(Code::TrainTestOverlap, held.path_span, message)
+        .help("rows that were moved out of that file have been trained on; if there are none, ignore this")
 }
 
 /// The datasets of the evaluations, each with an evaluation that reads it.
