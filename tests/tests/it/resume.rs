@@ -363,6 +363,7 @@ fn resume_warns_of_changed_data() {
     let changed = scene.train(&["--resume", "cut", "--iterations", "3"]);
     let message = "`held.jsonl` has changed since the run read it";
     assert!(changed.err.contains(message), "{}", changed.err);
+    assert!(changed.err.contains("the same rows"), "{}", changed.err);
     assert!(!changed.err.contains("`sums.jsonl`"), "{}", changed.err);
 }
 

@@ -76,13 +76,6 @@ impl Saver<'_> {
                 continue;
             }
 
-            if !self.setup.epochs.contains_key(&id)
-                && !self.has_other_held_out_rows()
-                && !self.setup.tables[id.0 as usize].has_images()
-            {
-                continue;
-            }
-
             let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
             let message = format!("`{}`{images} has changed since the run read it", data.path);
             let message = message
@@ -143,6 +136,9 @@ impl Saver<'_> {
             }
             None if self.setup.epochs.contains_key(&data) => {
                 "an earlier version saved only their positions, so this epoch may repeat some and miss others".into()
+            }
+            None if !self.has_other_held_out_rows() && !self.setup.tables[data.0 as usize].has_images() => {
+                "the evaluations read the same rows as before".into()
             }
             None => "held-out rows have changed, and a gain counts only the unchanged ones".into(),
         }
