@@ -86,6 +86,8 @@ FEATURES = {
     "teacher": Feature(0.2, ["qwen3", "qwen3-5", "mixtral", "gemma3"]),
     "vocabulary": Feature(0.35, ["full", "top-k"]),
     "teacher_prompt": Feature(0.25),
+    # A condition on the text of a row chooses the rows that the teacher scores.
+    "teacher_condition": Feature(0.5),
     "critic": Feature(0.25, ["full", "lora", "target"]),
     "reward_model": Feature(0.2, ["frozen", "trained"]),
     # Data and row selection.
@@ -340,6 +342,8 @@ def consistent(drawn: Features) -> Features:
         features.setdefault("reward_model", "frozen")
     if not (get("reference") or get("teacher")):
         drop("vocabulary", "teacher_prompt")
+    if not (get("teacher") or get("vocabulary") or get("teacher_prompt")):
+        drop("teacher_condition")
 
     if get("family") not in LONG_CONTEXT_FAMILIES:
         drop("long_prompts")

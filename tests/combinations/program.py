@@ -404,11 +404,13 @@ class Program:
         # Otherwise `q` and `ref` are one call.
         if teacher or has_prompt:
             self.calls["q"] = Call(CallKind.FORWARD, teacher or self.family)
+        weight, term = 0.02, "(lp - q) ^ 2"
         if vocabulary:
             self.training.append("p = logp(policy, roll)[V]")
-            self.loss_terms.append("0.3 * " + self.average("full_kl(renormalised(p, V), renormalised(q, V), V)"))
-        else:
-            self.loss_terms.append("0.02 * " + self.average("(lp - q) ^ 2"))
+            weight, term = 0.3, "full_kl(renormalised(p, V), renormalised(q, V), V)"
+        if self.get("teacher_condition"):
+            term = f'if matches(answer, "[13579]$") then {term} else 0'
+        self.loss_terms.append(f"{weight} * {self.average(term)}")
 
     def add_policy_terms(self) -> None:
         if self.get("entropy"):

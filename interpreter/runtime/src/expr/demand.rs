@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use rlhf_comm::Combine;
-use rlhf_graph::{AxisId, Binary, Expr, ExprRef, Graph, Op, Reduce, Unary, ValueId};
+use rlhf_graph::{AxisId, Binary, Expr, ExprRef, Graph, Op, Reduce, TextOp, Unary, ValueId};
 use tch::Tensor;
 
 use super::response_mask::ResponseMask;
@@ -221,7 +221,8 @@ impl<'a> Demand<'a> {
             ty.axes.iter().all(|axis| self.env.shapes.contains(*axis))
                 && match op {
                     Op::Value(value) => self.env.values.contains_key(value),
-                    Op::Number(_) | Op::Bool(_) | Op::State(_) | Op::Iteration | Op::Iterations => true,
+                    Op::Number(_) | Op::Bool(_) | Op::Text(_) | Op::State(_) | Op::Iteration | Op::Iterations => true,
+                    Op::OnText(op) if only_reads_text(*op) => true,
                     Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop => true,
                     // It would run an LM head.
                     Op::Vocabulary(_) => false,
@@ -236,6 +237,26 @@ impl<'a> Demand<'a> {
         let mut ops = self.graph.exprs.iter().map(|expr| &expr.op);
         ops.any(|op| matches!(op, Op::Vocabulary(axis) | Op::Likeliest(axis) if axes.contains(axis)))
     }
+}
+
+/// Whether an operation tests or parses a text. One that builds a longer text can fail on one rank alone.
+fn only_reads_text(op: TextOp) -> bool {
+    use TextOp::*;
+    matches!(
+        op,
+        Contains
+            | StartsWith
+            | EndsWith
+            | Matches
+            | Extract
+            | Number
+            | LastNumber
+            | Trim
+            | Lower
+            | Upper
+            | Words
+            | Chars
+    )
 }
 
 /// The operands that make an expression 0 if all of them are; none if it has no such operands.
