@@ -133,6 +133,7 @@ rules! {
     EmptyPrompt d333_empty_prompt: Outside,
     EmptyThought d334_empty_thought: Outside,
     UnbalancedLabels d335_unbalanced_labels: Outside,
+    UnmatchedText d336_unmatched_text: Outside,
     UnreadPart d339_unread_part: Outside,
     Syntax e001_syntax: Compiler,
     UnknownName e010_unknown_name: Compiler,

@@ -1,5 +1,6 @@
 //! The rules that need all rows of a program's datasets. `check` shows them the first rows, and a run every row.
 
+mod compared_texts;
 mod earlier_training;
 mod empty_prompts;
 mod label_balance;
@@ -12,6 +13,7 @@ use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{DataId, ExprRef, Graph, NodeKind, Op, Scope};
 
 use crate::{DataFile, Row};
+use compared_texts::ComparedText;
 pub use earlier_training::{Leak, ScopeRows};
 use empty_prompts::EmptyPrompts;
 use label_balance::LabelBalance;
@@ -22,6 +24,7 @@ pub struct RowReview<'a> {
     overlaps: Vec<Overlap<'a>>,
     empty_prompts: Vec<EmptyPrompts<'a>>,
     label_balance: Option<LabelBalance<'a>>,
+    compared_texts: Vec<ComparedText<'a>>,
 }
 
 /// The rows of a dataset that a review has seen.
@@ -40,17 +43,24 @@ impl SeenRows<'_> {
 
 impl<'a> RowReview<'a> {
     /// The codes of its warnings.
-    pub const CODES: [Code; 3] = [Code::TrainTestOverlap, Code::EmptyPrompt, Code::UnbalancedLabels];
+    pub const CODES: [Code; 4] =
+        [Code::TrainTestOverlap, Code::EmptyPrompt, Code::UnbalancedLabels, Code::UnmatchedText];
 
-    /// The values of the params on which the warnings depend.
-    pub fn params(graph: &Graph) -> Option<[f64; 2]> {
-        Some(LabelBalance::new(graph)?.weights)
+    /// The values of the params and the compared texts, on which the warnings depend.
+    pub fn params(graph: &Graph) -> (Option<[f64; 2]>, Vec<String>) {
+        let weights = LabelBalance::new(graph).map(|balance| balance.weights);
+        (weights, ComparedText::all(graph).iter().map(ComparedText::key).collect())
     }
 
     /// A review that has seen no row.
     pub fn new(graph: &'a Graph) -> RowReview<'a> {
         let empty_prompts = (0..graph.data.len() as u32).map(|data| EmptyPrompts::new(graph, DataId(data))).collect();
-        RowReview { overlaps: Overlap::all(graph), empty_prompts, label_balance: LabelBalance::new(graph) }
+        RowReview {
+            overlaps: Overlap::all(graph),
+            empty_prompts,
+            label_balance: LabelBalance::new(graph),
+            compared_texts: ComparedText::all(graph),
+        }
     }
 
     /// Adds the next row of the dataset at an index. Datasets come one after another.
@@ -64,6 +74,7 @@ impl<'a> RowReview<'a> {
         }
         self.empty_prompts[data].observe(row);
         self.label_balance.iter_mut().for_each(|balance| balance.observe(data, row));
+        self.compared_texts.iter_mut().for_each(|compared| compared.observe(data, row));
     }
 
     /// The warnings, given what was `seen` of each dataset.
@@ -73,6 +84,7 @@ impl<'a> RowReview<'a> {
         overlaps
             .chain(empty_prompts)
             .chain(self.label_balance.as_ref().and_then(|balance| balance.warning(seen)))
+            .chain(self.compared_texts.iter().filter_map(|compared| compared.warning(seen)))
             .collect()
     }
 }

@@ -70,6 +70,7 @@ codes! {
     D333 EmptyPrompt,
     D334 EmptyThought,
     D335 UnbalancedLabels,
+    D336 UnmatchedText,
     D339 UnreadPart,
 
     // Errors in the language.
