@@ -75,6 +75,11 @@ impl Sema<'_> {
             (None, Some(Builtin::Pass(output))) if self.train_block.is_some() => {
                 self.forward_call(output, span, callee, args, env, None)
             }
+            (None, Some(Builtin::Split)) if !args.is_empty() => {
+                let divided = self.val(&args[0].value, env)?;
+                self.refuse_split_of_list(&divided, args[0].value.span)?;
+                self.unnamed_call(span, name)
+            }
             (None, Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Latest | Builtin::Pass(_))) => {
                 self.unnamed_call(span, name)
             }
@@ -190,6 +195,7 @@ impl Sema<'_> {
                     axes.push((param.name.text.clone(), axis));
                 }
                 let at = given.map_or(callee.span, |expr| expr.span);
+                let val = self.with_group_axis(val, param.ty.axes.as_deref().unwrap_or_default(), &axes, at)?;
                 self.check_argument_type(function, param, &val, at, &mut axes)?;
                 self.record_val(param.name.span, Some(param.name.span), &val);
                 callee_env.push(&param.name, val, LocalKind::Argument);

@@ -19,6 +19,18 @@ use crate::source::Span;
 const EXAMPLE: &str = "as in `steps = split(roll, \"\\n\")[S: ..8]`";
 
 impl Sema<'_> {
+    /// Refuses a list as the argument of `split`.
+    pub(crate) fn refuse_split_of_list(&mut self, divided: &Val, span: Span) -> Option<()> {
+        if !matches!(divided, Val::Expr(list) if self.elem(*list).is_json()) {
+            return Some(());
+        }
+        let message =
+            format!("a list such as {} cannot become an axis, and `split` divides only responses", self.quote(span));
+        let help =
+            "a Python reward takes the whole list, and `join` makes it a text. `rlhf explain E034` links to a recipe";
+        self.fail(Diagnostic::error(Code::RewardSignature, span, message).help(help))
+    }
+
     /// Lowers `split(roll, "\n")[S: ..8]`.
     pub(crate) fn split(
         &mut self,
@@ -32,7 +44,9 @@ impl Sema<'_> {
         let [rollout_arg, separator_arg, at_arg] =
             self.fixed_arguments(callee, args, &[required("rollout"), optional("separator"), label("at")])?;
         let scope = self.require_body(span, "split")?;
-        let Val::Rollout(from) = self.val(rollout_arg?, env)? else {
+        let divided = self.val(rollout_arg?, env)?;
+        self.refuse_split_of_list(&divided, rollout_arg?.span)?;
+        let Val::Rollout(from) = divided else {
             let message = format!("`split` takes a rollout, and {} is not one", self.quote(rollout_arg?.span));
             return self.fail(Diagnostic::error(Code::WrongType, rollout_arg?.span, message).help(EXAMPLE));
         };

@@ -7,6 +7,7 @@ mod link;
 pub(crate) mod measure;
 mod prompt;
 mod score;
+mod score_group;
 pub(crate) mod score_list;
 mod score_parts;
 mod unused;

@@ -15,6 +15,7 @@ use crate::sema::exprs::args::{label, required};
 use crate::sema::{Def, Env, PROGRAM, Sema, Val};
 use crate::source::Span;
 
+use super::score_group::GroupOfOne;
 use super::score_list::ScoreEntry;
 
 /// The state of a task's `score`.
@@ -31,6 +32,7 @@ pub(crate) struct Scoring {
     pub(super) parts: BTreeMap<ExprRef, Vec<ExprRef>>,
     /// The axes that `reward_parts` has introduced.
     pub(super) reward_axes: Vec<AxisId>,
+    pub(super) group_of_one: Option<GroupOfOne>,
 }
 
 impl Scoring {
@@ -229,11 +231,11 @@ impl Sema<'_> {
     ) -> Option<ExprRef> {
         let span = call.span;
         let value = match scorer {
-            Scorer::Function(function) => {
-                let value = self.inline_with(function, call, &[Val::Rollout(rollout)])?;
-                self.name_reward_call(&value, &node.text);
-                value
-            }
+            Scorer::Function(function) => self.with_group(rollout, span, |sema| {
+                let value = sema.inline_with(function, call, &[Val::Rollout(rollout)])?;
+                sema.name_reward_call(&value, &node.text);
+                Some(value)
+            })?,
             Scorer::Environment if self.has_environment(rollout) => Val::Expr(self.member(rollout, "reward", span)?),
             Scorer::Environment => return self.missing_from_task(call),
             Scorer::Reward(reward) => {
