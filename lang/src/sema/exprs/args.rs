@@ -174,7 +174,7 @@ impl Sema<'_> {
         self.fail(diagnostic)
     }
 
-    /// Help for a label that other libraries use and that this language writes differently.
+    /// Help for a label that other libraries or calls have, and that this call lacks or writes differently.
     fn foreign_label_help(&self, callee: &Name, label: &Name, value: &Expr) -> Option<String> {
         let value = self.quote(value.span);
         let value = value.trim_matches('`');
@@ -185,6 +185,14 @@ impl Sema<'_> {
             ("generate", "n" | "group" | "num_return_sequences" | "num_generations" | "num_samples") => Some(format!(
                 "the number of responses per prompt is an axis before the token axis: `[G: {value}, T: ..64]`"
             )),
+            ("logp" | "entropy" | "score" | "value", "where") => Some(
+                "put the condition where the result is read, as in `if … then q else 0`; the model then computes only those responses"
+                    .into(),
+            ),
+            ("logp" | "entropy", "engine") => Some(
+                "a server can only sample, so the run has to load a model that scores; a `place` block can give it GPUs of its own"
+                    .into(),
+            ),
             ("mean" | "sum" | "std" | "var" | "min" | "max", "dim" | "axis") => {
                 Some(format!("the axis comes second, without a label: `{}(…, {value})`", callee.text))
             }

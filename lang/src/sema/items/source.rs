@@ -379,15 +379,13 @@ impl Sema<'_> {
     fn reward_type(&mut self, ty: &ast::Type) -> Option<Elem> {
         let result = self.element(ty)?;
         if !matches!(result, Elem::Float | Elem::Int | Elem::Bool | Elem::Text) {
-            let text = self.quote(ty.span);
-            return self.fail(
-                Diagnostic::error(
-                    Code::RewardSignature,
-                    ty.span,
-                    format!("a reward returns a number or text, not {text}"),
-                )
-                .help("`float`, `int`, `bool` or `text`"),
-            );
+            let message = format!("a reward returns a number or text, not {}", self.quote(ty.span));
+            let help = if result.is_json() {
+                "a list cannot become an axis; call the reward for each response, with its `index(G)`. `rlhf explain E034` links to a recipe"
+            } else {
+                "`float`, `int`, `bool` or `text`"
+            };
+            return self.fail(Diagnostic::error(Code::RewardSignature, ty.span, message).help(help));
         }
         Some(result)
     }

@@ -112,7 +112,11 @@ impl Sema<'_> {
         prompt: &mut (ExprRef, Span),
         env: &mut Env,
     ) -> Option<(With, Vec<AxisId>)> {
-        let help = "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`";
+        let help = if matches!(expr.kind, ExprKind::If { .. }) {
+            "a condition cannot choose an environment; give one environment the column, as in `with: game(data_source)`, and choose in its code"
+        } else {
+            "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`"
+        };
         let message = format!("`with:` takes a call of an environment, and {} is not one", self.quote(expr.span));
         let error = Diagnostic::error(Code::WrongType, expr.span, message).help(help);
         if !matches!(expr.kind, ExprKind::Call { .. } | ExprKind::Bad) {
