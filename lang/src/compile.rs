@@ -12,6 +12,7 @@ use crate::syntax::ast;
 
 pub use crate::expression::{Expression, Input, compile_expression};
 pub use crate::sema::replacement::{Replaceable, replaceable};
+pub use crate::sema::task::mixture::{listed_tasks, task_name};
 pub use crate::sema::task::score_list::ScoreEntry;
 
 /// The input of a compilation.
@@ -49,8 +50,10 @@ pub struct Compiled {
     pub imports: Vec<String>,
     /// The items of the program and of its task whose sources a run can replace.
     pub replaceable: Vec<Replaceable>,
-    /// The text of the program's task.
+    /// The text of the program's task; in a mixture, of the first.
     pub task: Option<FileId>,
+    /// The texts of all its tasks.
+    pub tasks: Vec<FileId>,
 }
 
 /// Checks a program and lowers it. The result is deterministic, and no text makes it panic.
@@ -69,7 +72,7 @@ pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compil
     let mut diagnostics = std::mem::take(&mut compiled.diagnostics);
     diagnostics.extend(crate::lint::ineffective_overrides(&compiled, request, given));
 
-    let Compiled { graph, sources, file, libraries, task, .. } = &mut compiled;
+    let Compiled { graph, sources, file, libraries, tasks, .. } = &mut compiled;
     if let Some(graph) = graph {
         diagnostics.extend(crate::lint::record_rewards(graph, sources));
         diagnostics.extend(crate::lint::check(graph, sources));
@@ -79,11 +82,11 @@ pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compil
     }
 
     // Drop the lints that an `allow` comment silences.
-    for file in libraries.iter().filter(|library| Some(library.id) == *task).chain([&*file]) {
+    for file in libraries.iter().filter(|library| tasks.contains(&library.id)).chain([&*file]) {
         diagnostics = crate::lint::allow(file, sources, diagnostics);
     }
     // An `allow` in a task is never reported as useless, since another algorithm may need it.
-    diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != *task);
+    diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().is_none_or(|span| !tasks.contains(&span.file)));
 
     if diagnostics.iter().any(|d| d.level == Level::Error) {
         *graph = None;
@@ -106,8 +109,9 @@ pub(crate) fn lower_without(request: &Request, omitted: Option<&str>) -> Compile
     let params = sema.graph.params.clone();
     let has_step = sema.written_step().is_some();
     let failed = sema.failed();
-    let replaceable = sema.replaceable_sources();
+    let replaceable = sema.all_replaceable_sources();
     let task = sema.task_file();
+    let tasks = sema.task_files();
     let facts = sema.take_facts();
     let imports = std::mem::take(&mut sema.imported);
     let overrides = std::mem::take(&mut sema.overrides);
@@ -125,7 +129,20 @@ pub(crate) fn lower_without(request: &Request, omitted: Option<&str>) -> Compile
         let (graph, sources) = sema.finish();
         (Some(graph), sources)
     };
-    Compiled { sources, file, libraries, params, graph, diagnostics, overrides, facts, imports, replaceable, task }
+    Compiled {
+        sources,
+        file,
+        libraries,
+        params,
+        graph,
+        diagnostics,
+        overrides,
+        facts,
+        imports,
+        replaceable,
+        task,
+        tasks,
+    }
 }
 
 /// `grpo` of `algorithms/grpo.rlhf`.

@@ -26,12 +26,12 @@ impl Override {
 
     /// The span before the `=`.
     pub fn name_span(&self) -> Span {
-        Span { hi: self.name.len() as u32, ..self.span }
+        Span { hi: self.value_span().lo - 1, ..self.span }
     }
 
     /// The span after the `=`.
     pub fn value_span(&self) -> Span {
-        Span { lo: self.name.len() as u32 + 1, ..self.span }
+        Span { lo: self.span.hi - self.value.len() as u32, ..self.span }
     }
 
     /// The first name of the path: `policy` of `policy.optim.eps`.

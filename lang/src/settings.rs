@@ -37,6 +37,11 @@ impl Setting {
         Setting::all().iter().find(|setting| setting.name == name)
     }
 
+    /// Whether all tasks of a mixture share it. These are the settings of the model and of its updates.
+    pub fn is_of_whole_run(&self) -> bool {
+        ["Model", "Training"].contains(&&*self.group) || self.doc.contains("All tasks of a mixture share it.")
+    }
+
     /// The condition for it to have an effect, from the doc line "Needs ….".
     pub fn requirement(&self) -> Option<&str> {
         self.doc.lines().find_map(|line| line.trim().strip_prefix("Needs ")?.strip_suffix('.'))

@@ -40,9 +40,9 @@ pub struct Files {
     unread: Vec<String>,
 }
 
-/// Finds the files of a dataset. `None` for a pool, and for a hub dataset that has not been downloaded.
+/// Finds the files of a dataset. `None` for a pool or a mixture, and for a hub dataset that has not been downloaded.
 pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files>, Box<Diagnostic>> {
-    if data.pool.is_some() {
+    if !data.has_source() {
         return Ok(None);
     }
 

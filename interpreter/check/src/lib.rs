@@ -147,7 +147,26 @@ impl Session {
         sources: &mut Sources,
         observer: &dyn Observer,
     ) -> Vec<Diagnostic> {
-        let graph = &*answer_tokenizer::settled(graph, folder, &mut |source| load_cached(&mut self.tokenizers, source));
+        let whole = &*answer_tokenizer::settled(graph, folder, &mut |source| load_cached(&mut self.tokenizers, source));
+        self.untried.clear();
+        let mut diagnostics = vec![];
+        for task in whole.by_task() {
+            let mut found = self.check_task([&task, whole], folder, extent, sources, observer);
+            found.retain(|diagnostic| !diagnostics.contains(diagnostic));
+            diagnostics.extend(found);
+        }
+        diagnostics
+    }
+
+    /// Checks the `graph` of one task. It is the `whole` graph, unless that has a mixture.
+    fn check_task(
+        &mut self,
+        [graph, whole]: [&Graph; 2],
+        folder: &Path,
+        extent: Extent,
+        sources: &mut Sources,
+        observer: &dyn Observer,
+    ) -> Vec<Diagnostic> {
         let mut view = View::of(graph, folder);
         settings_advice::name_limits(&mut view, graph, sources);
 
@@ -160,7 +179,9 @@ impl Session {
                 None
             }));
         }
-        self.untried = rule::unchecked::untried(graph, &view, &files, self.scripts);
+        let mut untried = rule::unchecked::untried([graph, whole], &view, &files, self.scripts);
+        untried.retain(|line| !self.untried.contains(line));
+        self.untried.extend(untried);
 
         let mut data_cache = std::mem::take(&mut self.data_cache);
         let mut loader = RowLoader::new(&mut data_cache, &files);
@@ -177,7 +198,7 @@ impl Session {
         let resolved: Vec<bool> = unresolved.iter().map(Option::is_none).collect();
         diagnostics.extend(unresolved.into_iter().flatten());
 
-        diagnostics.extend(rule::environment::check(graph, folder));
+        diagnostics.extend(rule::environment::check(whole, folder));
 
         let mut findings = self.check_tokens(graph, &view, &mut loader, extent);
         findings.extend(self.try_formulas(&view, &mut loader));
@@ -194,6 +215,16 @@ impl Session {
 
     /// Says how each dataset is read, and shows the first `shown_rows` rows of the step as tokens.
     pub fn preview(&mut self, graph: &Graph, folder: &Path, extent: Extent, shown_rows: usize) -> Preview {
+        let mut preview = Preview::default();
+        for task in graph.by_task() {
+            let Preview { datasets, rows } = self.preview_task(&task, folder, extent, shown_rows);
+            preview.datasets.extend(datasets);
+            preview.rows.extend(rows);
+        }
+        preview
+    }
+
+    fn preview_task(&mut self, graph: &Graph, folder: &Path, extent: Extent, shown_rows: usize) -> Preview {
         let mut load = |source: &TokenizerSource| load_cached(&mut self.tokenizers, source);
         let graph = &*answer_tokenizer::settled(graph, folder, &mut load);
         let view = View::of(graph, folder);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_data::Extent;
 use rlhf_image::tokens::SequenceImages;
-use rlhf_lang::graph::{Graph, Scope};
+use rlhf_lang::graph::{Graph, Mixture, Scope};
 use rlhf_plan::prefixes::BLOCK;
 use rlhf_plan::tower::PromptImages;
 use serde::Serialize;
@@ -18,11 +18,25 @@ use super::view::View;
 /// The mean number of tokens of a prompt, over the first rows of the data. It is measured on the step's first call
 /// whose tokenizer and data are on this machine, and cached on disk.
 pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
-    prompt_tokens_in(&mut ResultCache::user(), graph, folder)
+    let mut cache = ResultCache::user();
+    let tasks = graph.by_task().into_iter().zip(task_shares(graph));
+    let measured =
+        Vec::from_iter(tasks.filter_map(|(task, share)| Some((prompt_tokens_in(&mut cache, &task, folder)?, share))));
+    let total_share = measured.iter().map(|(_, share)| *share).reduce(|a, b| a + b)?;
+    Some(measured.iter().map(|(tokens, share)| tokens * share).sum::<f64>() / total_share)
 }
 
-/// The tokens with which all of those prompts begin, in whole blocks; 0 if that is unknown.
+/// The share of each graph of [`Graph::by_task`] in a batch. Without `mix=`, the tasks are taken to be of the same size.
+pub(crate) fn task_shares(graph: &Graph) -> Vec<f64> {
+    let count = graph.mixed_tasks().len().max(1);
+    graph.mixture.as_ref().and_then(Mixture::shares).unwrap_or_else(|| vec![1.0 / count as f64; count])
+}
+
+/// The tokens with which all of those prompts begin, in whole blocks; 0 if that is unknown, and in a mixture.
 pub fn common_prefix_tokens(graph: &Graph, folder: &Path) -> usize {
+    if graph.mixture.is_some() {
+        return 0;
+    }
     let tokens = measure("prefix", &mut ResultCache::user(), graph, folder, |prompts| {
         let (first, others) = prompts.split_first()?;
         others.iter().map(|other| first.iter().zip(other).take_while(|(a, b)| a == b).count()).min()
@@ -32,10 +46,11 @@ pub fn common_prefix_tokens(graph: &Graph, folder: &Path) -> usize {
 
 /// The images in the prompts of the first call that has any.
 pub fn prompt_images(graph: &Graph, folder: &Path) -> Option<PromptImages> {
-    measure("images", &mut ResultCache::user(), graph, folder, |prompts| {
+    let images = |prompts: &[Vec<u32>]| {
         let spans = prompts.iter().flat_map(|prompt| Vec::from_iter(SequenceImages::of(prompt).spans()));
         PromptImages::of(&Vec::from_iter(spans.map(|span| span.tokens as u64)), prompts.len())
-    })
+    };
+    graph.by_task().iter().find_map(|task| measure("images", &mut ResultCache::user(), task, folder, images))
 }
 
 fn prompt_tokens_in(cache: &mut ResultCache<Option<f64>>, graph: &Graph, folder: &Path) -> Option<f64> {

@@ -7,6 +7,7 @@ use rlhf_lang::graph::Graph;
 use rlhf_plan::estimate::work::RewardTime;
 
 use super::data_cache::{self, DataCache, RowLoader};
+use super::prompts::task_shares;
 use super::result_cache::ResultCache;
 use super::rule::reward_trial::seconds_per_call;
 use super::view::View;
@@ -14,8 +15,19 @@ use super::{Scripts, trial_key};
 use rlhf_workers::python;
 
 /// The time of each reward, measured on the first rows on this machine; 0 if
-/// unknown. Cached on disk, and measured only if scripts may run.
+/// unknown. Cached on disk, and measured only if scripts may run. In a mixture, it is the mean over the responses of all tasks.
 pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<RewardTime> {
+    let mut times = vec![RewardTime::default(); graph.rewards.len()];
+    for (task, share) in graph.by_task().iter().zip(task_shares(graph)) {
+        for (total, time) in times.iter_mut().zip(seconds_in_task(task, folder, scripts)) {
+            total.seconds += share * time.seconds;
+            total.is_per_rank |= time.is_per_rank;
+        }
+    }
+    times
+}
+
+fn seconds_in_task(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<RewardTime> {
     let mut seconds = vec![RewardTime::default(); graph.rewards.len()];
     if seconds.is_empty() {
         return seconds;

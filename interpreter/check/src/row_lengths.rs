@@ -45,9 +45,15 @@ pub struct RowLengths {
 
 /// Measures each call whose tokenizer and rows are on this machine.
 pub fn row_lengths(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Vec<RowLengths> {
-    let view = View::of(graph, folder);
     let mut cache = ResultCache::user();
-    (0..view.calls.len()).filter_map(|call| measure(graph, folder, &view, call, &mut cache, observer)).collect()
+    let mut lengths = vec![];
+    for graph in graph.by_task() {
+        let view = View::of(&graph, folder);
+        lengths.extend(
+            (0..view.calls.len()).filter_map(|call| measure(&graph, folder, &view, call, &mut cache, observer)),
+        );
+    }
+    lengths
 }
 
 fn measure(

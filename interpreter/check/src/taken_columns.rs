@@ -27,6 +27,11 @@ struct Signature {
 /// For each dataset, the undeclared columns that the rewards of its rows may read. `folder` is the program's.
 pub fn reward_columns(graph: &Graph, folder: &Path) -> Vec<RewardColumns> {
     let mut by_dataset = vec![RewardColumns::default(); graph.data.len()];
+    graph.by_task().iter().for_each(|task| add_reward_columns(task, folder, &mut by_dataset));
+    by_dataset
+}
+
+fn add_reward_columns(graph: &Graph, folder: &Path, by_dataset: &mut [RewardColumns]) {
     for scope in (0..graph.evals.len() as u32).map(Scope::Eval).chain([Scope::Step]) {
         for id in graph.order(scope) {
             let NodeKind::Reward { reward, .. } = graph.dag.node(id).kind else { continue };
@@ -40,7 +45,6 @@ pub fn reward_columns(graph: &Graph, folder: &Path) -> Vec<RewardColumns> {
             }
         }
     }
-    by_dataset
 }
 
 /// The text of a local or a shipped Python module.

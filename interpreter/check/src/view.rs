@@ -113,6 +113,8 @@ pub struct RewardCall {
     #[serde(skip)]
     pub reward: RewardId,
     pub args: Vec<Argument>,
+    /// The condition under which the call is made, if the row alone decides it.
+    pub condition: Option<RowExpr>,
     /// The dataset of this call, then those of the evaluations that call the reward.
     pub data: Vec<usize>,
 }
@@ -306,7 +308,7 @@ impl View {
         let evaluations = (0..graph.evals.len() as u32).map(Scope::Eval);
         let mut called = BTreeSet::new();
         for id in [Scope::Step].into_iter().chain(evaluations).flat_map(|scope| graph.order(scope)) {
-            let Node { kind: NodeKind::Reward { reward, args, .. }, scope, .. } = graph.dag.node(id) else {
+            let Node { kind: NodeKind::Reward { reward, args, condition, .. }, scope, .. } = graph.dag.node(id) else {
                 continue;
             };
             let is_new_score = called.insert(reward.0) && graph.rewards[reward.0 as usize].options.is_score;
@@ -328,7 +330,8 @@ impl View {
                     graph.dag.order().map(|other| graph.dag.node(other)).filter(|node| node.scope != Scope::Step);
                 let data =
                     [graph.dag.node(id)].into_iter().chain(nodes).filter_map(|node| scored_data(graph, node, *reward));
-                self.scorings.push(RewardCall { reward: *reward, args, data: data.collect() });
+                let condition = condition.and_then(|condition| compiler.compile(condition).known());
+                self.scorings.push(RewardCall { reward: *reward, args, condition, data: data.collect() });
             }
         }
     }

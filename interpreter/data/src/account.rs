@@ -24,7 +24,7 @@ const MAX_LISTED: usize = 24;
 const HARMLESS: [&str; 2] = ["__index_level_0__", rlhf_graph::DATA_SOURCE];
 
 /// Running counts of the forms and columns of the rows read so far.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Account {
     /// The number of rows of each form.
     forms: Vec<(&'static str, usize)>,
@@ -36,7 +36,7 @@ pub struct Account {
 }
 
 /// The numbers of rows in which a column was read or ignored.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct RowCounts {
     read: usize,
     ignored: usize,

@@ -11,7 +11,7 @@ use crate::{Row, media};
 const MAX_NAMES: usize = 1024;
 
 /// The columns that any row so far has had.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ColumnNames {
     pub all: BTreeSet<String>,
     /// Each file's path, with the columns of its own rows.

@@ -38,7 +38,7 @@ const MAX_CARD_BYTES: u64 = 16 << 20;
 ///
 /// D300 if the path does not exist or is of the wrong kind.
 pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
-    if data.pool.is_some() {
+    if !data.has_source() {
         return Ok(vec![]);
     }
     if data.format == DataFormat::Range {

@@ -35,6 +35,7 @@ mod images;
 pub mod media;
 mod media_value;
 mod missing_columns;
+mod mixture;
 mod null_padding;
 mod path;
 mod prompt_key;
@@ -77,6 +78,7 @@ pub use headers::{is_parameter, parameter_name};
 pub use held_out::Split;
 pub use identity::matching_rows;
 pub use images::with_images;
+pub use mixture::joined_identities;
 pub use read_error::{Excerpt, ReadError};
 pub use review::{Leak, RowReview, ScopeRows, SeenRows, prompt_columns};
 pub use sources::RowSources;
@@ -298,7 +300,7 @@ fn feed(
         DataFormat::Parquet => parquet::read(data, path, sink),
         DataFormat::Xlsx => formats::xlsx::read(data, path, sink),
         DataFormat::Lines => formats::lines::read(data, path, sink),
-        DataFormat::Pool => Ok(true),
+        DataFormat::Pool | DataFormat::Mixture => Ok(true),
         DataFormat::Range => Ok(range::read(data, sink)),
         DataFormat::Hf => huggingface::image_folder::read(data, path, sink),
     }
@@ -448,9 +450,19 @@ pub fn load_observed(
     let identities = if identities.is_empty() { digests.clone() } else { Arc::new(identities) };
     let names = std::mem::take(&mut seen.names);
     let split = side.map(|side| side.split);
-    let table = Table { data: data.clone(), parts: indices, account, names, digests, identities, sources, split };
+    let table = Table {
+        data: data.clone(),
+        parts: indices,
+        account,
+        names,
+        digests,
+        identities,
+        sources,
+        split,
+        tasks: vec![],
+    };
     let problem = match table.rows() {
-        _ if data.pool.is_some() => None,
+        _ if !data.has_source() => None,
         0 => Some(no_rows(data)),
         _ => seen.problem(data),
     };
@@ -491,7 +503,9 @@ pub fn no_rows(data: &Data) -> Diagnostic {
     let help = match data.format {
         DataFormat::Csv | DataFormat::Xlsx => "write the column names on the first line and one row per line after it",
         DataFormat::Json => "write a list of objects that have the declared columns",
-        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range | DataFormat::Pool => "a dataset has at least one row",
+        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range | DataFormat::Pool | DataFormat::Mixture => {
+            "a dataset has at least one row"
+        }
         DataFormat::Lines => "write one text per line",
         DataFormat::Jsonl => "write one JSON object per line, with the declared columns",
     };

@@ -25,7 +25,7 @@ static SHARD: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 /// The sources of a dataset's rows.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct RowSources {
     /// Each name as it is written, and as it is shown.
     names: IndexMap<String, String>,
@@ -68,6 +68,16 @@ impl RowSources {
         let mut sample = Vec::from_iter(by_quantile.into_iter().take(size).map(|(.., row)| row));
         sample.sort_unstable();
         sample
+    }
+
+    /// The sources of a mixture, given the name and the number of rows of each task.
+    pub(crate) fn of_tasks<'t>(tasks: impl Iterator<Item = (&'t str, usize)>) -> RowSources {
+        let mut sources = RowSources::default();
+        for (index, (name, rows)) in tasks.enumerate() {
+            sources.names.insert(name.into(), name.into());
+            sources.of_rows.extend(std::iter::repeat_n(index as u8, rows));
+        }
+        sources
     }
 
     /// Adds the next row, which is in the `file` of that name.

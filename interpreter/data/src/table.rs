@@ -19,6 +19,7 @@ use crate::conversation::implicit_columns;
 use crate::formats::object;
 use crate::images::{Access, ImageTotals};
 use crate::missing_columns::SeenColumns;
+use crate::mixture::TaskRows;
 use crate::{
     Account, ColumnNames, DataFile, Extent, Row, RowSources, Sink, Split, cell, data_error, for_rewards, media,
 };
@@ -68,7 +69,7 @@ impl Column {
 
 /// An indexed dataset. Rows stay on disk as one JSON object each: in place for JSON Lines, otherwise in an unnamed scratch file
 /// that disappears with the process. The index takes 25 bytes per row, or 33 if rewards read undeclared columns.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Table {
     pub(crate) data: Data,
     pub(crate) parts: Vec<Arc<FileIndex>>,
@@ -84,6 +85,8 @@ pub struct Table {
     pub sources: RowSources,
     /// Present if a share of its files is held out.
     pub split: Option<Split>,
+    /// The tasks whose rows it joins; empty unless it is that of a mixture.
+    pub(crate) tasks: Vec<TaskRows>,
 }
 
 /// The row index of one file.
@@ -112,6 +115,11 @@ struct RowOffset {
 }
 
 impl Table {
+    /// The declaration.
+    pub fn data(&self) -> &Data {
+        &self.data
+    }
+
     /// The number of rows; at least 1.
     pub fn rows(&self) -> usize {
         self.parts.iter().map(|part| part.offsets.len()).sum()
@@ -166,22 +174,28 @@ impl Table {
     ///
     /// D300 if a file has changed since it was opened.
     pub fn take(&self, columns: &[usize], rows: &[usize]) -> Result<Vec<Column>> {
-        let declared: Vec<_> = columns.iter().filter_map(|c| self.data.columns.get(*c)).collect();
-        let mut cells: Vec<Column> = declared.iter().map(|c| Column::empty(c.elem)).collect();
+        let declared = columns.iter().filter_map(|c| self.data.columns.get(*c));
+        let mut cells: Vec<Column> = declared.map(|c| Column::empty(c.elem)).collect();
         for row in rows {
-            let (part, number) = self.part(*row)?;
-            let row = part.row(number)?;
-            for (column, cells) in declared.iter().zip(&mut cells) {
-                cells.push(cell::read(part.data(), column, &row, Access::Read(Some(part)))?);
-            }
+            cells.iter_mut().zip(self.row_cells(columns, *row)?).for_each(|(column, cell)| column.push(cell));
         }
         Ok(cells)
+    }
+
+    pub(crate) fn row_cells(&self, columns: &[usize], row: usize) -> Result<Vec<Scalar>> {
+        if let Some(task) = self.task_of(row) {
+            return task.cells(self, columns, row);
+        }
+        let (part, number) = self.part(row)?;
+        let row = part.row(number)?;
+        let declared = columns.iter().filter_map(|c| self.data.columns.get(*c));
+        declared.map(|column| cell::read(part.data(), column, &row, Access::Read(Some(part)))).collect()
     }
 
     /// The cells that rewards get without a declaration, for a row below [`Table::rows`].
     pub fn for_rewards(&self, row: usize) -> Result<Map<String, Json>> {
         let (part, number) = self.part(row)?;
-        Ok(self.names.filled(part.row(number)?.reward_cells(part.data(), Access::Read(Some(part)))?))
+        Ok(self.origin_of(row).0.names.filled(part.row(number)?.reward_cells(part.data(), Access::Read(Some(part)))?))
     }
 
     /// The cells of a row by their names in the file, without reading its images.
@@ -202,10 +216,11 @@ impl Table {
 
     /// A row's number in its file, for messages: ``row 7 of `mine.csv` ``. With a train/test split, this reads the files again.
     pub fn place(&self, row: usize) -> Option<String> {
-        let (part, index) = self.part(row).ok()?;
+        let (table, row) = self.origin_of(row);
+        let (part, index) = table.part(row).ok()?;
         let mut number = index + 1;
         if part.skipped_rows > 0 || part.last_number != part.offsets.len() {
-            let files = Vec::from_iter(self.parts.iter().map(|part| DataFile::clone(&part.part)));
+            let files = Vec::from_iter(table.parts.iter().map(|part| DataFile::clone(&part.part)));
             let mut note_last = |rows: &[Row]| {
                 number = rows.last().map_or(number, |last| last.number);
                 ControlFlow::Continue(())

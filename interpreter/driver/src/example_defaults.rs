@@ -21,7 +21,10 @@ pub fn disabled_rows(graph: &Graph, folder: &Path) -> Overrides {
     if !sources.any(names_rows) {
         return vec![];
     }
-    let others = graph.data.iter().filter(|data| !trained.contains(data) && !is_replaced(graph, &data.name));
+    let others = graph
+        .data
+        .iter()
+        .filter(|data| data.has_source() && !trained.contains(data) && !is_replaced(graph, &data.name));
     others.filter(|data| is_example(folder, &data.path)).map(|data| (data.name.clone(), NO_DATA.into())).collect()
 }
 
@@ -79,7 +82,9 @@ pub fn changed_base(
 }
 
 fn is_replaced(graph: &Graph, name: &str) -> bool {
-    graph.params.iter().any(|param| param.name == name && param.source().is_some())
+    // An override for all tasks of a mixture lacks the task's name.
+    let shared = name.rsplit('.').next().unwrap_or(name);
+    graph.params.iter().any(|param| [name, shared].contains(&&*param.name) && param.source().is_some())
 }
 
 /// Whether `path` names a shipped data file, and the user has no file of that name with other contents.

@@ -78,10 +78,10 @@ fn compile(program: &Program, compiled: &Compiled, diagnostics: &mut Vec<Diagnos
         compiled.sources.iter().filter(|(id, source)| *id == program_file || compiled.imports.contains(&source.name));
     for (id, source) in user_sources {
         // The imports of a task that the run has chosen are relative to the task's folder.
-        let task = compiled.task.map(|task| Path::new(&compiled.sources.get(task).name));
-        let task_folder = task
-            .and_then(Path::parent)
-            .filter(|folder| id != program_file && Path::new(&source.name).starts_with(folder));
+        let task_folders =
+            compiled.tasks.iter().filter_map(|task| Path::new(&compiled.sources.get(*task).name).parent());
+        let task_folder =
+            task_folders.filter(|folder| id != program_file && Path::new(&source.name).starts_with(folder)).max();
         let load = |path: &str| {
             let beside_task = task_folder.map(|folder| folder.join(path).display().to_string());
             program.imported_text(beside_task.filter(|path| compiled.imports.contains(path)).as_deref().unwrap_or(path))

@@ -6,12 +6,15 @@
 //! Later stages read every path as the program's own, with [`files::find`]. So a path is made absolute here unless
 //! that finds the same file.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, files};
-use rlhf_lang::compile::{Compiled, ScoreEntry};
+use rlhf_lang::compile::{Compiled, ScoreEntry, listed_tasks, task_name};
 use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_lang::graph::{Const, Data, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths};
+use rlhf_lang::graph::{
+    Const, Data, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths, name_in_task,
+};
 use rlhf_lang::settings::Setting;
 use rlhf_lang::source::{FileId, Span};
 use rlhf_lang::syntax::{ast, parse};
@@ -60,12 +63,14 @@ impl<'p> PathResolver<'p> {
 
     /// Resolves `task=FILE`, without which the types of the other overrides are unknown.
     pub fn resolve_task(&mut self, overrides: &mut Overrides) {
-        let is_file = |value: &str| value.ends_with(".rlhf") || value.contains('/');
+        let is_file = |value: &str| value.contains(".rlhf") || value.contains('/');
         if let Some((name, value)) = overrides.iter_mut().find(|(name, value)| name == "task" && is_file(value))
             && declared_param(&parse(FileId(0), &self.program.text).0, name).is_none()
         {
             let origin = Origin { folder: self.program.origin_folder(name), param: Some(name.clone()), reader: None };
-            *value = self.resolve(PathKind::Task, value, &origin);
+            let resolve =
+                |task: &str| if is_file(task) { self.resolve(PathKind::Task, task, &origin) } else { task.into() };
+            *value = Vec::from_iter(listed_tasks(value).into_iter().map(resolve)).join(",");
         }
     }
 
@@ -76,7 +81,9 @@ impl<'p> PathResolver<'p> {
             let Const::Text(written) = &param.value else { continue };
             let folder = match param.ty.as_str() {
                 _ if param.overridden => Some(self.program.origin_folder(&param.name)),
-                "path" | "checkpoint" if has_default_of_task(compiled, &param) => self.task_folder(compiled),
+                "path" | "checkpoint" => {
+                    task_with_default(compiled, &param).and_then(|task| self.task_folder(compiled, task))
+                }
                 _ => None,
             };
             let Some(folder) = folder else { continue };
@@ -85,8 +92,7 @@ impl<'p> PathResolver<'p> {
                 continue;
             };
 
-            let is_of_task = Some(param.span.file) == compiled.task && param.source().is_none();
-            let reader = if is_of_task { self.task_folder(compiled) } else { None };
+            let reader = self.task_folder(compiled, param.span.file).filter(|_| param.source().is_none());
             let resolved = self.resolve(kind, written, &Origin { folder, param: Some(param.name.clone()), reader });
             if resolved != *written {
                 overrides.retain(|(name, _)| *name != param.name);
@@ -102,10 +108,11 @@ impl<'p> PathResolver<'p> {
             compiled.diagnostics.extend(given.map(|given| warning.label(given.span, "")));
         }
 
-        let task_folder = self.task_folder(compiled);
+        let task_folders = compiled.tasks.iter().filter_map(|task| Some((*task, self.task_folder(compiled, *task)?)));
+        let task_folders = BTreeMap::from_iter(task_folders);
         let Some(graph) = &mut compiled.graph else { return };
         for GraphPath { kind, path, file } in graph_paths(graph) {
-            if let Some(folder) = task_folder.as_ref().filter(|_| file == compiled.task) {
+            if let Some(folder) = file.and_then(|file| task_folders.get(&file)) {
                 *path = self.resolve(kind, path, &Origin { folder: folder.clone(), param: None, reader: None });
             } else if kind == PathKind::Model {
                 *path = self.model_of_run(path);
@@ -181,10 +188,11 @@ impl<'p> PathResolver<'p> {
         model.map_or(path.into(), |model| model.display().to_string())
     }
 
-    /// The folder of the task, unless the program finds the task's files by itself.
-    fn task_folder(&self, compiled: &Compiled) -> Option<PathBuf> {
+    /// The folder of a `file` that is a task, unless the program finds the task's files by itself.
+    fn task_folder(&self, compiled: &Compiled, file: FileId) -> Option<PathBuf> {
         let folder = &self.program.folder;
-        let source = compiled.sources.get(compiled.task.filter(|task| *task != compiled.file.id)?);
+        let source =
+            compiled.sources.get(Some(file).filter(|file| compiled.tasks.contains(file) && *file != compiled.file.id)?);
         let task_folder = match rlhf_stdlib::declarations(&source.name) {
             // A shipped task, whose files may have to be unpacked.
             Some(_) if shipped_data::is_complete(&source.text, folder) => return None,
@@ -223,17 +231,21 @@ pub fn name_same_files(first: &str, second: &str, folder: &Path) -> bool {
     parts(first) == parts(second)
 }
 
-/// The default that the task declares for a param.
+/// The default that a task declares for a param. In a mixture, that is the task whose name the param has, or else the first.
 pub fn task_default(compiled: &Compiled, name: &str) -> Option<Span> {
-    let task = compiled.libraries.iter().find(|library| Some(library.id) == compiled.task)?;
-    Some(declared_param(task, name)?.default.as_ref()?.span)
+    let default_in = |task: &FileId| {
+        let file = compiled.libraries.iter().find(|library| library.id == *task)?;
+        let own_name = name_in_task(&task_name(compiled.sources.get(*task).name.trim_start_matches("task.")), name);
+        Some(declared_param(file, own_name.unwrap_or(name))?.default.as_ref()?.span)
+    };
+    compiled.tasks.iter().find_map(default_in)
 }
 
 /// The kind of paths that a param holds: by its type, or else by the place in which the graph has its value.
 fn path_kind(compiled: &mut Compiled, param: &Param, value: &str) -> Option<PathKind> {
     Some(match param.ty.as_str() {
         "data" => PathKind::Rows,
-        "reward" if compiled.task.is_some() && param.name == "score" => PathKind::Scores,
+        "reward" if compiled.task.is_some() && param.name.rsplit('.').next() == Some("score") => PathKind::Scores,
         "reward" | "env" => PathKind::Code,
         "checkpoint" => PathKind::Model,
         "path" => PathKind::File,
@@ -256,14 +268,18 @@ struct GraphPath<'g> {
 
 fn graph_paths(graph: &mut Graph) -> Vec<GraphPath<'_>> {
     let source = |name: &str| graph.params.iter().find(|param| param.name == name).and_then(Param::source);
-    let is_score_given = |text: &str| source("score").is_some_and(|list| list.contains(text));
+    let scores = graph.params.iter().filter(|param| graph.written_name(&param.name) == "score");
+    let scores = Vec::from_iter(scores.filter_map(Param::source));
+    let is_score_given = |text: &str| scores.iter().any(|list| list.contains(text));
 
     let mut paths = vec![];
     // A share, as in `held=0.1`, has the path of the training rows.
     let has_given_file = |data: &Data| source(&data.name).is_some_and(|source| !is_share(source));
-    let is_split_file_given = graph.data.iter().any(|data| data.options.part.is_some() && has_given_file(data));
-    for data in &mut graph.data {
-        let is_replaced = if data.options.part.is_some() { is_split_file_given } else { has_given_file(data) };
+    let split_files = graph.data.iter().filter(|data| data.options.part.is_some() && has_given_file(data));
+    let split_files = Vec::from_iter(split_files.map(|data| data.path.clone()));
+    for data in graph.data.iter_mut().filter(|data| data.format != DataFormat::Mixture) {
+        let is_replaced =
+            if data.options.part.is_some() { split_files.contains(&data.path) } else { has_given_file(data) };
         paths.push(GraphPath {
             kind: PathKind::Rows,
             path: &mut data.path,
@@ -271,7 +287,10 @@ fn graph_paths(graph: &mut Graph) -> Vec<GraphPath<'_>> {
         });
     }
     for reward in &mut graph.rewards {
-        let is_replaced = reward.options.is_replaced && source(&reward.name).or(source("score")).is_some();
+        let is_replaced = reward.options.is_replaced
+            && (source(&reward.name).is_some()
+                || !scores.is_empty()
+                || source("measure").is_some() && reward.name.ends_with(".measure"));
         if let RewardSource::Python { file, span, .. } = &mut reward.source {
             paths.push(GraphPath { kind: PathKind::Code, path: file, file: (!is_replaced).then_some(span.file) });
         }
@@ -338,12 +357,12 @@ fn is_same_file(first: &Path, second: &Path) -> bool {
     existing(first) == existing(second)
 }
 
-/// Whether a param has the default that a user's task declares for it.
-fn has_default_of_task(compiled: &Compiled, param: &Param) -> bool {
-    task_default(compiled, &param.name).is_some_and(|span| {
-        let source = compiled.sources.get(span.file);
-        rlhf_stdlib::declarations(&source.name).is_none() && Some(source.slice(span)) == param.default.as_deref()
-    })
+/// The user's task whose default a param has, if any.
+fn task_with_default(compiled: &Compiled, param: &Param) -> Option<FileId> {
+    let span = task_default(compiled, &param.name)?;
+    let source = compiled.sources.get(span.file);
+    let is_users = rlhf_stdlib::declarations(&source.name).is_none();
+    (is_users && Some(source.slice(span)) == param.default.as_deref()).then_some(span.file)
 }
 
 fn declared_param<'f>(file: &'f ast::File, name: &str) -> Option<&'f ast::Param> {

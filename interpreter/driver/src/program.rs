@@ -203,7 +203,9 @@ impl Program {
         }
 
         let Some(graph) = &lowered.graph else { return (overrides, lowered) };
-        let mut derived = example_defaults::disabled_rows(graph, &self.folder);
+        let tasks = graph.by_task();
+        let mut derived =
+            Overrides::from_iter(tasks.iter().flat_map(|task| example_defaults::disabled_rows(task, &self.folder)));
         derived.extend(example_defaults::labelled_rows(graph, &self.folder));
         derived.extend(model_settings::overrides(graph, &self.folder));
         if !derived.is_empty() {

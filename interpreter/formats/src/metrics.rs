@@ -19,11 +19,16 @@ pub fn failing_reward(metric: &str) -> Option<&str> {
 
 /// Whether a metric is worth showing by itself: a failure rate is not while it is 0 in all `reports`, nor is another's ±.
 pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
-    if name == STANDARD_ERROR {
-        return reports.into_iter().all(|report| report.standard_error(HELD_REWARD).is_none());
+    if let Some(task) = task_before(name, STANDARD_ERROR) {
+        return reports.into_iter().all(|report| report.standard_error(&format!("{task}{HELD_REWARD}")).is_none());
     }
     let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
     failing_reward(name).is_none() || reports.into_iter().any(has_failures)
+}
+
+/// If a metric has this `name`, what precedes it: the task and a full stop in a mixture, and otherwise nothing.
+fn task_before<'m>(metric: &'m str, name: &str) -> Option<&'m str> {
+    metric.strip_suffix(name).filter(|task| task.is_empty() || task.ends_with('.'))
 }
 
 /// The metrics and timings of one iteration or evaluation.
@@ -75,7 +80,8 @@ pub struct Report {
 impl Report {
     /// The standard error that is logged beside a metric. Tasks log that of `held_reward`.
     pub fn standard_error(&self, metric: &str) -> Option<f64> {
-        *self.metrics.get(STANDARD_ERROR).filter(|_| metric == HELD_REWARD && self.metrics.contains_key(metric))?
+        let task = task_before(metric, HELD_REWARD)?;
+        *self.metrics.get(&format!("{task}{STANDARD_ERROR}")).filter(|_| self.metrics.contains_key(metric))?
     }
 }
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use rlhf_graph::HELD_MEASURE;
-use rlhf_plan::job::{Report, is_shown};
+use rlhf_plan::job::{Report, STANDARD_ERROR, is_shown};
 
 use crate::health::is_health_sign;
 use crate::run::Run;
@@ -148,7 +148,9 @@ pub fn summaries(run: &Run, phase: Phase) -> Vec<(String, Summary)> {
 pub fn evaluation_names(run: &Run) -> Vec<String> {
     let ranked = ranked(run, Phase::Evaluation).into_iter().enumerate();
     ranked
-        .filter(|(position, series)| *position == 0 || !series.is_about(LENGTH) && series.name != "standard_error")
+        .filter(|(position, series)| {
+            *position == 0 || !series.is_about(LENGTH) && !series.name.ends_with(STANDARD_ERROR)
+        })
         .map(|(_, series)| series.name)
         .collect()
 }
@@ -161,6 +163,12 @@ pub fn first_screen(runs: &[&Run]) -> Vec<(Phase, String)> {
         metrics.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
     };
     let training = names(Phase::Training, 1);
+    if let [run] = runs
+        && !run.held_out.tasks.is_empty()
+    {
+        let tasks = run.held_out.tasks.iter().map(|task| (Phase::Evaluation, task.metric.clone()));
+        return tasks.chain(training).take(RESULTS).collect();
+    }
     let evaluations = names(Phase::Evaluation, RESULTS).take(RESULTS - 1);
     evaluations.chain(training).take(RESULTS).collect()
 }

@@ -14,7 +14,7 @@ const MAX_FIELDS: usize = 256;
 const HARMLESS: [(&str, &str); 2] = [("tool", "tool_call_id"), ("tool", "name")];
 
 /// Collects the message fields other than `role` and `content`, and the template variables, that a dataset uses.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct MessageFields {
     /// Each field, with the first message of each role that has it.
     examples: Vec<(String, Message)>,

@@ -62,7 +62,9 @@ impl Graph {
         });
         let names = self.evals[eval].metrics.iter().filter(|_| samples_singly).map(|metric| metric.name.as_str());
         let rewards = Vec::from_iter(self.rewards_in(Scope::Eval(eval as u32)).flat_map(|reward| &reward.metrics));
-        let is_score = |name: &&str| NAMED_SCORES.contains(name) || rewards.iter().any(|reward| reward == name);
+        let is_score = |name: &&str| {
+            NAMED_SCORES.contains(&self.written_name(name)) || rewards.iter().any(|reward| reward == name)
+        };
         let is_about_responses = |name: &&str| self.reward_record.response_metrics.iter().any(|other| other == name);
 
         let scores = Vec::from_iter(names.clone().filter(is_score));

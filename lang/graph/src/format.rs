@@ -23,6 +23,9 @@ macro_rules! formats {
             /// A `.txt` file that replaces a source, with one row per line.
             #[serde(rename = "txt")]
             Lines,
+            /// The training rows of several tasks; see [`super::Mixture`].
+            #[serde(rename = "mixture")]
+            Mixture,
         }
 
         impl DataFormat {
@@ -43,6 +46,7 @@ macro_rules! formats {
                     DataFormat::Range => "range",
                     DataFormat::Pool => "pool",
                     DataFormat::Lines => "txt",
+                    DataFormat::Mixture => "mixture",
                 }
             }
         }

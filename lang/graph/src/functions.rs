@@ -117,6 +117,8 @@ functions! {
         Options,
         /// A user's text or a conversation, with the images of the second operand in their places.
         Images,
+        /// A conversation that only wraps a text, which is continued without the chat template.
+        Plain,
     }
 }
 

@@ -18,6 +18,7 @@ mod format;
 mod functions;
 mod inspection;
 mod metric;
+mod mixture;
 mod model;
 mod node;
 pub mod numbers;
@@ -47,11 +48,14 @@ pub use format::{DataFormat, listed_paths};
 pub use functions::{Builtin, Reduce, TextOp, Unary};
 pub use inspection::{Assertion, Binding, BoundValue, Inspection, LossTerm};
 pub use metric::{CHOSEN_LOGP, Direction, HELD_CHOSEN_LOGP, MetricFacts};
+pub use mixture::{MixedTask, Mixture, name_in_mixture, name_in_task};
 pub use model::{
     Agent, Base, Dtype, HELD_MEASURE, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward,
     RewardSource, Rounding, Thoughts, header_variables,
 };
-pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
+pub use node::{
+    Case, Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With,
+};
 pub use op_properties::ReduceProperties;
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
 pub use pool::{Append, Pool, PoolColumn, Priority};
@@ -138,6 +142,9 @@ pub struct Graph {
     /// The reward of each sampled rollout.
     #[serde(default)]
     pub reward_record: RewardRecord,
+    /// Present if the run has several tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mixture: Option<Mixture>,
 }
 
 /// Dynamic sampling: `rows D = B where …, limit: 8, rounds: 4`.
@@ -323,6 +330,11 @@ pub struct Data {
 }
 
 impl Data {
+    /// Whether its rows are read from a source of its own, unlike those of a pool or a mixture.
+    pub fn has_source(&self) -> bool {
+        self.pool.is_none() && self.format != DataFormat::Mixture
+    }
+
     /// Whether a column is declared as `image` or `image[]`.
     pub fn has_images(&self) -> bool {
         self.columns.iter().any(|column| column.elem.is_image())
@@ -530,7 +542,22 @@ impl Graph {
         }
     }
 
-    /// The environment of a rollout's episodes.
+    /// All environments that a rollout's episodes may have.
+    pub fn environments(&self, rollout: RolloutId) -> Vec<RewardId> {
+        self.maker(rollout).into_iter().flat_map(NodeKind::environments).map(|with| with.env).collect()
+    }
+
+    /// The most turns of a rollout's episodes; `None` without an environment.
+    pub fn max_turns(&self, rollout: RolloutId) -> Option<usize> {
+        self.environments(rollout).into_iter().filter_map(|env| self.rewards[env.0 as usize].turns).max()
+    }
+
+    /// Whether any node calls a reward or an environment.
+    pub fn calls(&self, reward: RewardId) -> bool {
+        self.kinds().any(|kind| kind.externals().contains(&reward))
+    }
+
+    /// The environment of a rollout's episodes, or one of them if its call has several.
     pub fn environment(&self, rollout: RolloutId) -> Option<RewardId> {
         match self.maker(rollout)? {
             NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
@@ -547,7 +574,7 @@ impl Graph {
     /// Whether the program reads the rewards of an environment's episodes.
     pub fn reads_reward(&self, env: RewardId) -> bool {
         let readers = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
-        readers.filter_map(NodeKind::rollout).any(|rollout| self.environment(rollout) == Some(env))
+        readers.filter_map(NodeKind::rollout).any(|rollout| self.environments(rollout).contains(&env))
     }
 
     /// The rollout whose tokens a prompt begins with.

@@ -1,6 +1,8 @@
 //! The facts about a metric beyond its values: the direction in which it improves, and where it starts.
 
-use crate::{Forward, ForwardOutput, Graph, HELD_MEASURE, Metric, ModelKind, NodeKind, RewardOrigin, Scope};
+use crate::{
+    Forward, ForwardOutput, Graph, HELD_MEASURE, Metric, ModelKind, NodeKind, RewardOrigin, Scope, name_in_task,
+};
 
 /// The metrics in which a preference program logs the mean log-probability per token of its chosen responses.
 pub const CHOSEN_LOGP: &str = "chosen_logp";
@@ -27,6 +29,8 @@ pub struct MetricFacts {
     pub relative_to_start: Vec<String>,
     /// The evaluations' metrics that read a trained scalar head, which may start at zero.
     pub of_trained_head: Vec<String>,
+    /// The tasks of a mixture, with whose names the names of their metrics begin.
+    pub tasks: Vec<String>,
 }
 
 impl MetricFacts {
@@ -45,15 +49,17 @@ impl MetricFacts {
             eval_rewards: (0..graph.evals.len() as u32).map(Scope::Eval).flat_map(rewards_in).collect(),
             relative_to_start: evaluated(is_relative_to_start),
             of_trained_head: evaluated(reads_trained_head),
+            tasks: graph.mixed_tasks().iter().map(|task| task.name.clone()).collect(),
         }
     }
 
     /// The direction of an evaluation's metric. A reward and the measure should rise. For any other metric the words of
     /// its name decide, and a `score` has no direction, since it may be one of toxicity.
     pub fn direction(&self, name: &str) -> Option<Direction> {
-        let lowercase = name.to_lowercase();
+        let written = self.tasks.iter().find_map(|task| name_in_task(task, name)).unwrap_or(name);
+        let lowercase = written.to_lowercase();
         let mut words = lowercase.split(|c: char| !c.is_alphanumeric());
-        let is_reward = name == HELD_MEASURE || self.eval_rewards.iter().any(|reward| reward == name);
+        let is_reward = written == HELD_MEASURE || self.eval_rewards.iter().any(|reward| reward == name);
 
         if words.clone().next_back().is_some_and(|last| GAINS.contains(&last)) {
             Some(Direction::HigherIsBetter)

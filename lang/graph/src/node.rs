@@ -61,7 +61,7 @@ pub enum NodeKind {
         sampling: Sampling,
         /// The age of the weights that sample; see [`super::Graph::staleness`].
         stale: Stale,
-        /// The environment that answers each turn.
+        /// The environment that answers each turn. With `cases`, it is one of theirs.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         with: Option<With>,
         /// The external inference engine; `None` samples on the ranks.
@@ -70,6 +70,10 @@ pub enum NodeKind {
         /// The options `where:`, `prefix:` and `keep:`.
         #[serde(default, skip_serializing_if = "Start::is_plain")]
         start: Start,
+        /// The ways in which prompts are sampled, if their rows choose among several. Each prompt takes the first whose
+        /// condition holds.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        cases: Vec<Case>,
         /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.
@@ -167,8 +171,9 @@ impl NodeKind {
             NodeKind::Append(append) => append.values.iter().map(|(_, e, _)| *e).chain([append.condition]).collect(),
             NodeKind::Forward(_) => vec![],
             NodeKind::Latest { otherwise, .. } => Vec::from_iter(*otherwise),
-            NodeKind::Generate { prompt, with, .. } => {
-                let args = with.iter().flat_map(|with| &with.args);
+            NodeKind::Generate { prompt, cases, .. } => {
+                let args = self.environments().into_iter().flat_map(|with| &with.args);
+                let args = args.chain(cases.iter().flat_map(|case| &case.condition));
                 std::iter::once(prompt).chain(args).copied().chain(self.start().operands().map(|e| *e)).collect()
             }
             NodeKind::Answer { prompt, text, end, .. } => [*prompt, *text].into_iter().chain(*end).collect(),
@@ -187,6 +192,27 @@ impl NodeKind {
                 with.roles.values().copied().filter(|other| other != model).collect()
             }
             _ => BTreeSet::new(),
+        }
+    }
+
+    /// The cases of a `generate` node; none if it samples all prompts alike.
+    pub fn cases(&self) -> &[Case] {
+        if let NodeKind::Generate { cases, .. } = self { cases } else { &[] }
+    }
+
+    /// The environments of a `generate` node.
+    pub fn environments(&self) -> Vec<&With> {
+        match self {
+            NodeKind::Generate { with, cases, .. } if cases.is_empty() => with.iter().collect(),
+            _ => self.cases().iter().flat_map(|case| &case.with).collect(),
+        }
+    }
+
+    /// The reward that the node calls, or its environments.
+    pub fn externals(&self) -> Vec<RewardId> {
+        match self {
+            NodeKind::Reward { reward, .. } => vec![*reward],
+            _ => self.environments().into_iter().map(|with| with.env).collect(),
         }
     }
 
@@ -245,9 +271,10 @@ impl NodeKind {
     /// recompute them.
     pub fn needs_rescoring(&self) -> bool {
         match self {
-            NodeKind::Generate { sampling, engine, .. } => {
+            NodeKind::Generate { sampling, engine, cases, .. } => {
+                let mut options = cases.iter().map(|case| &case.sampling).chain([sampling]);
                 sampling.scored_truncation().is_some()
-                    || engine.as_ref().is_some_and(|engine| engine.kind.alters_logp(sampling))
+                    || engine.as_ref().is_some_and(|engine| options.any(|options| engine.kind.alters_logp(options)))
             }
             _ => false,
         }
@@ -261,6 +288,26 @@ impl NodeKind {
             | NodeKind::Select { rollout, .. } => Some(*rollout),
             _ => None,
         }
+    }
+}
+
+/// One way in which a `generate` call samples: that of a task of a mixture, or of a branch of `with: if …`.
+///
+/// The cases of a call agree on all options that change how its responses are scored, such as the temperature.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Case {
+    /// A boolean per prompt, which depends only on the columns of its row. `None` holds for all prompts.
+    pub condition: Option<ExprRef>,
+    pub sampling: Sampling,
+    pub with: Option<With>,
+    /// The most tokens of a response, which is at most the limit of the response axis.
+    pub max_tokens: usize,
+}
+
+impl Case {
+    /// The condition, and the arguments of the environment.
+    pub fn operands(&mut self) -> impl Iterator<Item = &mut ExprRef> {
+        self.with.iter_mut().flat_map(|with| &mut with.args).chain(&mut self.condition)
     }
 }
 

@@ -48,7 +48,7 @@ impl TextOp {
             TextOp::Concat => owned(both.map(|(a, b)| [a, b].concat())),
             TextOp::CommonPrefix => slice(both.map(|(a, b)| common_text(a, b))),
             TextOp::RemovePrefix => slice(both.map(|(a, b)| a.strip_prefix(b).unwrap_or(a))),
-            TextOp::Text | TextOp::Join | TextOp::Tokens => return None,
+            TextOp::Text | TextOp::Join | TextOp::Tokens | TextOp::Plain => return None,
             TextOp::Opening | TextOp::System | TextOp::Reply | TextOp::Options | TextOp::Images => return None,
         })
     }

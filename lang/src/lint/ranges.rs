@@ -187,8 +187,7 @@ pub(super) fn run_length(analysis: &Analysis) -> Interval {
 /// The range of a call's result.
 fn call_range(analysis: &Analysis, v: ValueId) -> Interval {
     let graph = analysis.graph;
-    let turns =
-        |r| graph.environment(r).and_then(|env| graph.rewards[env.0 as usize].turns).map_or(INFINITY, |n| n as f64);
+    let turns = |r| graph.max_turns(r).map_or(INFINITY, |n| n as f64);
     match analysis.member(v) {
         _ if analysis.logps.contains_key(&v) => Interval(-INFINITY, 0.0),
         Some((r, Member::Turns)) => Interval(0.0, turns(r)),

@@ -194,6 +194,8 @@ pub(crate) struct Sema<'a> {
     pub pending_settings: Vec<String>,
     /// The program's task, if it imports one.
     pub task: Option<task::Task>,
+    /// Present if the run has several tasks. `task` is then the one that is being lowered.
+    pub mixing: Option<task::mixture::Mixing>,
     /// Whether the task could not be loaded, so that an unknown override may be one of its params.
     pub task_failed_to_load: bool,
 }
@@ -224,6 +226,7 @@ impl<'a> Sema<'a> {
             overrides: vec![],
             pending_settings: vec![],
             task: None,
+            mixing: None,
             task_failed_to_load: false,
         }
     }
@@ -379,6 +382,7 @@ fn empty_graph(name: &str) -> Graph {
         inspection: Default::default(),
         reward_record: Default::default(),
         imports: vec![],
+        mixture: None,
     }
 }
 

@@ -35,6 +35,8 @@ class Objects:
             program = self._write("program", "rlhf", [program])
         if _is_task_text(task := more.get("task")):
             more = {**more, "task": self._write("task", "rlhf", [str(task)])}
+        elif isinstance(task, list | tuple):
+            more = self._with_mixture(task, more)
 
         objects = {name: value for name, value in more.items() if not _is_scalar(value)}
         sources = _sources(program, more.get("task"), flags.get("from")) if objects else {}
@@ -44,6 +46,17 @@ class Objects:
     def close(self) -> None:
         if self._temporary:
             self._temporary.cleanup()
+
+    def _with_mixture(self, tasks: Iterable[object], more: Arguments) -> Arguments:
+        """The params with a list of tasks and their shares as a command writes them."""
+        entries = list(tasks)
+        if not entries or any(_is_task_text(entry) or not isinstance(entry, str | os.PathLike) for entry in entries):
+            advice = "each entry is a shipped task's name or the path of a file, after which the task is named"
+            raise refusal(Code.BAD_VALUE, "`task` is not a list of names and paths", advice)
+
+        joined = {**more, "task": ",".join(map(str, entries))}
+        shares = more.get("mix")
+        return {**joined, "mix": ",".join(map(str, shares))} if isinstance(shares, list | tuple) else joined
 
     def _store(self, name: str, value: object, sources: dict[str, str]) -> object:
         """The command-line value for an object: the path of its file, or the object itself if it is a param."""

@@ -131,6 +131,7 @@ class Code(Enum):
 
     NONE = ""
     UNKNOWN_PARAM = "E012"
+    BAD_VALUE = "E013"
     UNREADABLE_DATA = "D300"
     WRONG_COLUMN_TYPE = "D302"
     REWARD_UNRESOLVABLE = "D312"

@@ -66,6 +66,11 @@ fn slow_inspect_flag_records_the_gradients_of_pytorch() {
 }
 
 #[test]
+fn slow_mixture_has_the_loss_and_the_gradient_norm_of_pytorch() {
+    assert_runs_agree("mixture_step.py");
+}
+
+#[test]
 fn slow_hpt_has_the_losses_and_updates_of_pytorch() {
     assert_runs_agree("hybrid_updates.py");
 }

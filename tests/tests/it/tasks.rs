@@ -55,6 +55,36 @@ fn tasks_and_settings_reach_the_run() {
 }
 
 #[test]
+fn mixtures_keep_the_parts_of_each_task_on_any_ranks() {
+    assert_script_passes("tests/tasks/mixtures.py", "Runs");
+}
+
+#[test]
+fn mixtures_report_each_task() {
+    assert_script_passes("tests/tasks/mixtures.py", "Summaries");
+}
+
+#[test]
+fn mixtures_with_mistakes_are_refused() {
+    assert_script_passes("tests/tasks/mixtures.py", "Refusals");
+}
+
+#[test]
+fn slow_mixtures_work_with_every_algorithm() {
+    assert_script_passes("tests/tasks/mixtures.py", "EveryAlgorithm");
+}
+
+#[test]
+fn row_conditions_choose_what_runs() {
+    assert_script_passes("tests/tasks/row_conditions.py", "Choices");
+}
+
+#[test]
+fn judges_grade_groups_and_rubrics_as_the_guide_says() {
+    assert_script_passes("tests/tasks/row_conditions.py", "Recipes");
+}
+
+#[test]
 fn sft_weight_adds_the_loss_of_the_chosen_responses() {
     assert_script_passes("tests/tasks/algorithm_params.py", "SftWeight");
 }

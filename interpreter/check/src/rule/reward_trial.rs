@@ -522,6 +522,10 @@ fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Op
 }
 
 pub(super) fn arguments_with(scoring: &RewardCall, reward: &Reward, row: &Row, response: &str) -> Option<Vec<Json>> {
+    if scoring.condition.as_ref().is_some_and(|condition| condition.eval(row).value == Some(Scalar::Bool(false))) {
+        return None;
+    }
+
     let args = scoring.args.iter().zip(&reward.params);
     args.map(|(arg, (param, elem))| {
         let value = match arg {

@@ -2,7 +2,7 @@
 
 use rlhf_data::Extent;
 use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_lang::graph::{AxisSize, Graph, NodeKind, Schedule, Scope};
+use rlhf_lang::graph::{AxisSize, DataFormat, Graph, NodeKind, Schedule, Scope};
 use rlhf_lang::source::Span;
 
 /// Reports an empty file. If the file was read completely, also reports too few rows for a batch, before the step's
@@ -16,7 +16,7 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
         return None;
     }
 
-    let (batch, span) = batch(graph, index)?;
+    let (batch, span) = batch(graph, index).filter(|_| !is_part_of_mixture(graph, index))?;
     let rows = rlhf_data::count(count);
     let is_param = graph.params.iter().any(|param| param.name == "batch" && param.value.number() == Some(batch as f64));
     let setting = if is_param { format!(": `batch={count}`") } else { String::new() };
@@ -53,6 +53,12 @@ pub fn extent(graph: &Graph, index: usize, requested: Extent) -> Extent {
         (Extent::Head, Some((batch, _))) if batch > rlhf_data::HEAD => Extent::First(batch),
         _ => requested,
     }
+}
+
+/// Whether a dataset has the training rows of one task of a mixture, whose batches are filled by all its tasks.
+fn is_part_of_mixture(graph: &Graph, index: usize) -> bool {
+    graph.data.iter().any(|data| data.format == DataFormat::Mixture)
+        && graph.loads(Scope::Step).any(|(loaded, ..)| loaded.0 as usize == index)
 }
 
 /// The rows that one iteration takes, and where the program says so.

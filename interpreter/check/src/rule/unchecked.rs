@@ -3,7 +3,7 @@
 
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::show::formula;
-use rlhf_lang::graph::{DataFormat, ExprRef, Graph, NodeKind, Op, RewardSource, Scope};
+use rlhf_lang::graph::{DataFormat, ExprRef, Graph, NodeKind, Op, RewardId, RewardSource, Scope};
 
 use super::reward_trial::needs_rows;
 use crate::Scripts;
@@ -38,8 +38,9 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
     hints
 }
 
-/// One sentence for each dataset that is not read, and for each reward or environment that is not called.
-pub fn untried(graph: &Graph, view: &View, files: &[Option<Files>], scripts: Scripts) -> Vec<String> {
+/// One sentence for each dataset that is not read, and for each reward or environment that is not called. `graph` is that of one task,
+/// and `whole` that of the run.
+pub fn untried([graph, whole]: [&Graph; 2], view: &View, files: &[Option<Files>], scripts: Scripts) -> Vec<String> {
     let unread = graph.data.iter().zip(files).filter(|(data, files)| data.format == DataFormat::Hf && files.is_none());
     let mut lines = Vec::from_iter(unread.map(|(data, _)| {
         format!("`{}` was not read, since it is not on this machine; no reward was tried on it", data.path)
@@ -48,6 +49,7 @@ pub fn untried(graph: &Graph, view: &View, files: &[Option<Files>], scripts: Scr
     for (index, reward) in (0..).zip(&graph.rewards) {
         let mut calls = view.scorings.iter().filter(|call| call.reward.0 == index);
         let reason = match reward.source {
+            _ if whole.calls(RewardId(index)) && !graph.calls(RewardId(index)) => continue,
             _ if reward.turns.is_some() => "only a run starts an environment",
             RewardSource::Http { .. } => "a check sends no request to a service",
             _ if scripts == Scripts::LeaveOut => "scripts are disabled",

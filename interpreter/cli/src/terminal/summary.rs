@@ -36,8 +36,8 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 
     let mut rows = vec![];
     let evaluations = RunDir::new(dir).evaluations().unwrap_or_default();
-    let gain = evaluations.held_out.leading_gain();
-    if let Some(gain) = &gain {
+    let gains = evaluations.held_out.main_gains();
+    for gain in &gains {
         rows.push(("change", format!("{gain} in {}  ({})", gain.metric, gain.basis())));
     }
     rows.extend(evaluations.held_out.caveats());
@@ -46,7 +46,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
     rows.extend(evaluations.source_lines());
     for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
-        let has_failures = gain.as_ref().is_some_and(|gain| gain.metric == name && gain.failed > 0);
+        let has_failures = gains.iter().any(|gain| gain.metric == name && gain.failed > 0);
         let phase = if has_failures { "eval with substitutes for failures, " } else { "eval, " };
         let has_fixed_start = evaluations.held_out.fixed_starts.iter().any(|fixed| fixed == name);
         let summary = Summary::of(name, &[], evals);
@@ -59,7 +59,10 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
     for name in names(&run.steps).filter(|name| table::is_program_metric(name) && !is_share_without_score(name)) {
         let summary = Summary::of(name, steps, &[]);
-        rows.push((name, format!("{summary}  ({})", summary.basis())));
+        let is_mixed =
+            !evaluations.facts.tasks.is_empty() && evaluations.facts.step_rewards.iter().any(|reward| reward == name);
+        let remark = if is_mixed { "; over all tasks, whose scales may differ" } else { "" };
+        rows.push((name, format!("{summary}  ({}{remark})", summary.basis())));
     }
     rows.extend(shares_without_score(&run.steps, "iteration"));
     rows.extend(shares_without_score(&run.evals, "evaluation"));

@@ -40,7 +40,8 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     let modules = scripts.clone().filter(|name| !name.ends_with(".py"));
     paths.extend(modules.filter_map(|name| UserCode::local_file(&program.folder, name)));
 
-    let file_data = other_data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
+    let file_data =
+        other_data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool | DataFormat::Mixture));
     let parts = file_data.clone().flat_map(|data| rlhf_data::data_files(data, &program.folder)).flatten();
     paths.extend(parts.map(|part| part.path));
     let templates = facts.models.iter().filter_map(|model| model.template.as_ref());

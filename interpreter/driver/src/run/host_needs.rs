@@ -67,8 +67,7 @@ impl HostNeeds {
             }
 
             // The responses of a `generate` call: the current batch, and those that `stale:` samples ahead.
-            let (NodeKind::Generate { rollout, with, engine, .. }, Some(mesh)) = (&node.kind, placement.mesh(id))
-            else {
+            let (NodeKind::Generate { rollout, engine, .. }, Some(mesh)) = (&node.kind, placement.mesh(id)) else {
                 continue;
             };
 
@@ -87,7 +86,7 @@ impl HostNeeds {
 
             // The episodes of a call with an environment. `workers:` limits how many run at once; by default as many
             // run as are decoded together.
-            if let Some(with) = with {
+            for with in node.kind.environments() {
                 let env = &graph.rewards[with.env.0 as usize];
                 let rows = engine.as_ref().map(|engine| engine.workers * engine.urls().len()).or(mesh.layout.decode);
                 let running = (batch + lookahead / 2.0)

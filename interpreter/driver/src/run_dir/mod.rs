@@ -221,8 +221,9 @@ impl RunDir {
     }
 
     /// The border of the run's held-out share according to its last save.
-    pub(crate) fn stored_split(&self) -> Option<rlhf_data::Split> {
-        self.last_state()?.split
+    pub(crate) fn stored_split(&self, data: &str) -> Option<rlhf_data::Split> {
+        let mut state = self.last_state()?;
+        state.task_splits.remove(data).or(state.split)
     }
 
     fn last_state(&self) -> Option<resume::State> {

@@ -56,7 +56,7 @@ fn write_files(model: &SavedModel, folder: &Path) -> io::Result<()> {
 
     let label = model.label();
     let (score_columns, scores) = Score::table(&Vec::from_iter(dir.scores().into_iter().filter(|s| s.model == label)));
-    let data = graph.data.iter().filter(|data| data.pool.is_none());
+    let data = graph.data.iter().filter(|data| data.has_source());
     let data = data.map(|data| (data.name.clone(), without_credentials(crate::python_objects::portable(&data.path))));
     let params = manifest.param_texts();
     let mut settings = manifest.settings();

@@ -68,7 +68,9 @@ impl Prompting {
 
     /// Derives it for one model of a program, which need not be trained. `folder` is the program's.
     pub(crate) fn of_model(graph: &Graph, folder: &Path, model: ModelId) -> Option<Prompting> {
-        PromptReader::new(graph, folder).call(main_call(graph, model)?)
+        let tasks = graph.by_task();
+        let of_tasks = tasks.iter().filter_map(|task| PromptReader::new(task, folder).call(main_call(task, model)?));
+        of_tasks.reduce(Prompting::shared_with)
     }
 
     /// Whether the rows that it follows from could be read.
@@ -96,11 +98,10 @@ impl Prompting {
 
     /// Derives it for each model that a program changes, by name. `folder` is the program's.
     pub(crate) fn by_model(graph: &Graph, folder: &Path) -> BTreeMap<String, Prompting> {
-        let reader = PromptReader::new(graph, folder);
         let entry = |kind: &NodeKind| {
             let model = kind.changes()?;
             let prompted = if let NodeKind::EmaUpdate { toward, .. } = kind { *toward } else { model };
-            Some((graph.model(model).name.clone(), reader.call(main_call(graph, prompted)?)?))
+            Some((graph.model(model).name.clone(), Prompting::of_model(graph, folder, prompted)?))
         };
         graph.kinds().filter_map(entry).collect()
     }
@@ -134,6 +135,10 @@ impl Prompting {
         if self.system != other.system {
             self.system.retain(|text| other.system.contains(text));
             self.caveats.insert(varying("system message"));
+        }
+        if self.stop != other.stop {
+            self.stop.retain(|text| other.stop.contains(text));
+            self.caveats.insert(varying("stop string"));
         }
 
         let names = self.template_options.keys().chain(other.template_options.keys());

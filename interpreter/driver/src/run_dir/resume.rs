@@ -55,6 +55,9 @@ pub(super) struct State {
     evaluated: bool,
     pub scheduled: Option<usize>,
     pub split: Option<Split>,
+    /// The splits of a mixture, by the names of their datasets.
+    #[serde(default)]
+    pub task_splits: std::collections::BTreeMap<String, Split>,
     #[serde(default)]
     exported_models: Vec<String>,
     inheritance: Option<IgnoredAny>,

@@ -296,7 +296,7 @@ impl Workload<'_> {
         let earlier = earlier.map(|earlier| self.batch(earlier)).unwrap_or_default();
         // An environment's replies count as response tokens. Each is assumed to be as long as a prompt of the data, and
         // their total is capped at the limit of a response.
-        let turns = graph.environment(rollout).and_then(|env| graph.rewards[env.0 as usize].turns);
+        let turns = graph.max_turns(rollout);
         let replies = (turns.unwrap_or(1) - 1) as f64 * self.lengths.prompt;
         // An agent's `tokens:` bounds the memory of an episode.
         let is_at_limit = self.lengths.response.is_none();

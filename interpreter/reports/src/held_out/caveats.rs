@@ -8,15 +8,16 @@ use super::{CommonResponse, ConstantAnswer, HeldOut};
 impl HeldOut {
     /// Each sentence with its label in the terminal.
     pub fn caveats(&self) -> Vec<(&'static str, String)> {
-        let mut caveats = vec![];
+        let mut caveats = Vec::from_iter(self.worse_tasks().map(|sentence| ("worse", sentence)));
         // A model that scores nothing, before and after, has no gain to qualify.
         let has_score = self.leading_gain().is_some_and(|gain| gain.means != [0.0; 2]);
         if let Some(CommonResponse { text, prompts, all_prompts }) = self.common_response.as_ref().filter(|_| has_score)
         {
             let text = on_one_line(text);
+            let task = self.tasks.first().map_or(String::new(), |worst| format!("`{}` is ", worst.task));
             caveats.push((
                 "baseline",
-                format!("no better than a constant answer: {prompts} of {all_prompts} prompts get the same response, \"{text}\""),
+                format!("{task}no better than a constant answer: {prompts} of {all_prompts} prompts get the same response, \"{text}\""),
             ));
         } else if let Some(ConstantAnswer { text, metric: name, score, model_score }) = &self.constant_answer {
             caveats.push((
@@ -30,7 +31,10 @@ impl HeldOut {
             ));
         }
 
-        if let Some(decline) = &self.decline {
+        // A task that is worse than before training has been named above.
+        if let Some(decline) =
+            self.decline.as_ref().filter(|decline| self.tasks.is_empty() || decline.iterations[0] > 0)
+        {
             let name = &decline.metric;
             let sentence = match decline.iterations[0] {
                 0 => format!("the model was better before training: {name} has changed by {decline}"),

@@ -8,6 +8,7 @@ mod caveats;
 mod gain;
 mod page;
 mod sources;
+mod tasks;
 mod terminal;
 
 use std::borrow::Cow;
@@ -23,6 +24,7 @@ pub use gain::Gain;
 use gain::Pair;
 pub use page::{lead, section};
 pub use sources::section as by_source;
+use tasks::TaskResult;
 pub(crate) use terminal::on_one_line;
 
 /// Prompts that are shown of each kind.
@@ -35,6 +37,8 @@ const CLEARLY_BETTER: f64 = 2.5;
 pub struct HeldOut {
     /// The gain of each metric that is a mean over rows, the main one first.
     pub gains: Vec<Gain>,
+    /// The results of a mixture's tasks, the worst first. The main metric is that of the first.
+    pub(crate) tasks: Vec<TaskResult>,
     /// The metric by which the examples are chosen; empty if none has values per row.
     metric: String,
     groups: Vec<Examples>,
@@ -77,7 +81,7 @@ impl HeldOut {
                 Vec::from_iter(logged.map(|report| report.iteration).filter(|iteration| stored.contains(iteration)));
             Some((name, [*iterations.first()?, *iterations.last()?]))
         };
-        let metrics = Vec::from_iter(metrics::summaries(run, Phase::Evaluation).into_iter().filter_map(with_ends));
+        let mut metrics = Vec::from_iter(metrics::summaries(run, Phase::Evaluation).into_iter().filter_map(with_ends));
 
         let needed = BTreeSet::from_iter(metrics.iter().flat_map(|(_, ends)| *ends));
         let parse =
@@ -86,9 +90,18 @@ impl HeldOut {
 
         let rows_of = |name: &str, iteration: usize| with_metric(&files[&iteration], name);
 
+        let gain_of = |name: &str| {
+            let (_, ends) = metrics.iter().find(|(other, [first, last])| other == name && first != last)?;
+            let [before, after] = ends.map(|iteration| rows_of(name, iteration));
+            Gain::of(name, &Pair::all(name, run.facts.direction(name), [&before, &after]), [&before, &after])
+        };
+        let tasks =
+            TaskResult::all(&run.facts, &Vec::from_iter(metrics.iter().map(|(name, _)| name.as_str())), gain_of);
+        metrics.sort_by_key(|(name, _)| tasks.iter().position(|task| task.metric == *name).unwrap_or(usize::MAX));
+
         let fixed = metrics.iter().filter(|(name, [first, _])| has_fixed_start(run, name, &rows_of(name, *first)));
         let mut held_out =
-            HeldOut { fixed_starts: fixed.map(|(name, _)| name.clone()).collect(), ..HeldOut::default() };
+            HeldOut { fixed_starts: fixed.map(|(name, _)| name.clone()).collect(), tasks, ..HeldOut::default() };
         for (name, ends) in &metrics {
             let [before, after] = ends.map(|iteration| rows_of(name, iteration));
             if !after.is_empty() {

@@ -33,11 +33,16 @@ pub fn lead(held_out: &HeldOut) -> String {
     if gain.standard_error.is_some_and(|error| gain.change().abs() < 2.0 * error) {
         note += " The change is within two standard errors, so it may be chance.";
     }
-    format!(
-        "<div class=\"gain\"><p><b>{gain}</b> <span>in <code>{}</code></span> <span>{}</span></p><p>{note}</p>{caveats}</div>\n",
-        escaped(&gain.metric),
-        gain.basis()
-    )
+
+    let line = |gain: &Gain| {
+        format!(
+            "<p><b>{gain}</b> <span>in <code>{}</code></span> <span>{}</span></p>",
+            escaped(&gain.metric),
+            gain.basis()
+        )
+    };
+    let other_tasks = String::from_iter(held_out.main_gains().into_iter().filter(|other| *other != gain).map(line));
+    format!("<div class=\"gain\">{}<p>{note}</p>{other_tasks}{caveats}</div>\n", line(gain))
 }
 
 /// The gains of all metrics, then the examples; nothing for a run without stored rows.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use rlhf_formats::eval_row::EvalRow;
-use rlhf_graph::Direction;
 use rlhf_graph::display::markup::escaped;
+use rlhf_graph::{Direction, name_in_task};
 use rlhf_plan::job::Report;
 
 use super::Gain;
@@ -12,6 +12,7 @@ use super::gain::Pair;
 use crate::document;
 use crate::metrics::{Phase, Series};
 use crate::run::Run;
+use crate::summary::Summary;
 
 /// Sources that are visible without a click.
 const OPEN: usize = 12;
@@ -47,6 +48,7 @@ pub(super) fn gains(name: &str, direction: Option<Direction>, evaluations: [&[&E
 pub(super) fn results(run: &Run) -> Vec<SourceResult<'_>> {
     let metric = &run.held_out.metric;
     let mut names = Vec::from_iter(run.reports().flat_map(|report| report.sources.keys()));
+    names.retain(|name| !run.facts.tasks.contains(name));
     names.sort_unstable();
     names.dedup();
 
@@ -75,8 +77,46 @@ fn pass_at_k(run: &Run, source: &str) -> Option<String> {
     Some(format!("pass@{k}: {}", summary(source, &format!("{prefix}{k}"), &[], run.comparable(Phase::Evaluation))))
 }
 
-/// The table of sources; nothing for a run with one source.
+/// The tables of tasks and of sources; nothing for a run with one of each.
 pub fn section(run: &Run) -> String {
+    by_task(run) + &by_source(run)
+}
+
+fn by_task(run: &Run) -> String {
+    if run.facts.tasks.is_empty() {
+        return String::new();
+    }
+    let evaluated = |task: &String| run.held_out.tasks.iter().position(|result| result.task == *task);
+    let mut tasks = Vec::from_iter(&run.facts.tasks);
+    tasks.sort_by_key(|task| evaluated(task).unwrap_or(usize::MAX));
+
+    let row = |task: &String| {
+        let result = evaluated(task).map(|position| &run.held_out.tasks[position]);
+        let gain = result.and_then(|result| result.gain.as_ref());
+        let evaluations = run.comparable(Phase::Evaluation);
+        vec![
+            format!("<bdi>{}</bdi>", escaped(task)),
+            result.and_then(|result| name_in_task(task, &result.metric)).map_or("not evaluated".into(), escaped),
+            result.map_or(String::new(), |result| Summary::of(&result.metric, &[], evaluations).to_string()),
+            gain.map_or(String::new(), Gain::to_string),
+            gain.map_or(String::new(), |gain| gain.prompts.to_string()),
+            summary(task, "reward", run.comparable(Phase::Training), &[]),
+        ]
+    };
+    let columns = [
+        ("task", "source"),
+        ("metric", "wide"),
+        ("held out", "n"),
+        ("change ± error", "n"),
+        ("prompts", "n wide"),
+        ("training reward", "n wide"),
+    ];
+    let note =
+        "The worst change comes first. The metric `reward` averages the rewards of all tasks, whose scales may differ.";
+    document::section("By task", note, &document::table(&columns, &Vec::from_iter(tasks.into_iter().map(row))))
+}
+
+fn by_source(run: &Run) -> String {
     let results = results(run);
     if results.is_empty() {
         return String::new();

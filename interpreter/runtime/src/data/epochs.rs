@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Order, batches, permutation};
+use super::{Order, TaskShares, batches, permutation};
 
 /// The order in which the step reads a dataset.
 pub struct Epochs {
@@ -18,6 +18,8 @@ pub struct Epochs {
     batch: usize,
     pub filter: RowFilter,
     pub edited: Option<EditedEpoch>,
+    /// The shares of a mixture's tasks. An epoch then is as many positions of their sequence as the dataset has rows.
+    pub shares: Option<TaskShares>,
     /// The epoch that was asked for last, with its rows.
     latest: RefCell<Option<(usize, Rc<Vec<usize>>)>>,
 }
@@ -61,7 +63,7 @@ impl RowFilter {
 impl Epochs {
     pub fn new(order: Order, rows: usize, batch: usize, filter: RowFilter) -> Epochs {
         let kept_rows = rows - filter.mask().iter().filter(|is_kept| !**is_kept).count();
-        Epochs { order, rows, kept_rows, batch, filter, edited: None, latest: RefCell::default() }
+        Epochs { order, rows, kept_rows, batch, filter, edited: None, shares: None, latest: RefCell::default() }
     }
 
     /// The number of rows that the filter may keep.
@@ -125,6 +127,9 @@ impl Epochs {
 
     /// The number of distinct rows in the first batches of a dataset that was not edited.
     pub fn distinct_rows(&self, iterations: usize) -> usize {
+        if let Some(shares) = &self.shares {
+            return shares.distinct_rows(iterations * self.batch).sum();
+        }
         let per_epoch = self.batches_per_epoch();
         let kept = self.kept_rows();
         if iterations <= per_epoch || self.order == Order::Data {
@@ -181,8 +186,7 @@ impl Epochs {
 
     /// The epoch at a cursor, and the rows that have been read of it.
     fn locate(&self, mut cursor: usize) -> (usize, usize) {
-        // Without a filter, the cursor does not count a tail.
-        let stride = if matches!(self.filter, RowFilter::None) { self.batch } else { 1 };
+        let stride = self.stride();
         let counted = |rows: usize| rows - rows % stride;
 
         let mut first_epoch = 0;
@@ -192,17 +196,29 @@ impl Epochs {
             first_epoch = edited.epoch + 1;
             cursor = beyond;
         }
-        let per_epoch = counted(self.rows).max(stride);
+        let per_epoch = self.counted_rows();
         (first_epoch + cursor / per_epoch, counted(cursor % per_epoch))
+    }
+
+    /// The number of which the counted rows of an epoch are a multiple. Without a filter, the cursor does not count a tail.
+    fn stride(&self) -> usize {
+        if matches!(self.filter, RowFilter::None) { self.batch } else { 1 }
+    }
+
+    /// The rows of a whole epoch that the cursor counts.
+    fn counted_rows(&self) -> usize {
+        (self.rows - self.rows % self.stride()).max(self.stride())
     }
 
     fn rows_of(&self, epoch: usize) -> Rc<Vec<usize>> {
         let mut latest = self.latest.borrow_mut();
         latest.take_if(|(known, _)| *known != epoch);
-        let arrange = || match (&self.edited, self.order) {
-            (Some(edited), _) if edited.epoch == epoch => edited.unused.clone(),
-            (_, Order::Seeded(seed)) => permutation(&[seed, epoch as u64], self.rows),
-            (_, Order::Data) => (0..self.rows).collect(),
+        let positions = epoch * self.counted_rows()..(epoch + 1) * self.counted_rows();
+        let arrange = || match (&self.shares, &self.edited, self.order) {
+            (Some(shares), ..) => shares.rows_at(positions, self.order),
+            (_, Some(edited), _) if edited.epoch == epoch => edited.unused.clone(),
+            (.., Order::Seeded(seed)) => permutation(&[seed, epoch as u64], self.rows),
+            (.., Order::Data) => (0..self.rows).collect(),
         };
         latest.get_or_insert_with(|| (epoch, Rc::new(arrange()))).1.clone()
     }

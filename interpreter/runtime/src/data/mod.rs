@@ -2,6 +2,7 @@
 
 mod epochs;
 mod order;
+mod shares;
 
 use rlhf_data::{Column, Table};
 use rlhf_graph::AxisId;
@@ -12,6 +13,7 @@ use crate::value::{Data, Value};
 
 pub use epochs::{EditedEpoch, Epochs, RowFilter};
 pub use order::{Order, batches, permutation};
+pub use shares::TaskShares;
 
 /// Loads `columns` at `rows`, as values over `axis`. Indices are below [`Table::rows`].
 pub fn values(table: &Table, columns: &[usize], axis: AxisId, rows: &[usize]) -> Result<Vec<Value>> {

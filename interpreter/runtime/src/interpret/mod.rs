@@ -21,6 +21,7 @@ mod row_usage;
 mod sampling_health;
 mod schedule;
 mod shutdown;
+mod source_rewards;
 mod start;
 mod summary;
 mod transfer;

@@ -22,7 +22,10 @@ pub fn add(graph: &Graph, frame: &Frame, report: &mut Report) -> Result<()> {
             report.rewards.insert(node.name.clone(), spread);
         }
 
-        if let Some((scorer, value)) = scores_of(graph, &node.kind)
+        // These values have zeros for the rows that are sampled or scored in another way.
+        let is_partial = !node.kind.cases().is_empty()
+            || graph.mixture.is_some() && matches!(node.kind, NodeKind::Reward { condition: Some(_), .. });
+        if let Some((scorer, value)) = scores_of(graph, &node.kind).filter(|_| !is_partial)
             && let Some(scores) = frame.env.values.get(&value)
             && let group_size = numel(scores.axes.get(1..).unwrap_or_default(), &frame.env.shapes)?
             && let Some(spread) = RewardSpread::of(&scores.numbers()?, group_size)

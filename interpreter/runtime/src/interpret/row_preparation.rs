@@ -12,7 +12,7 @@ use rlhf_plan::inheritance::RowReading;
 use rlhf_plan::job::{Event, Job};
 
 use super::row_filter::FixedConditions;
-use crate::data::{Epochs, Order, RowFilter};
+use crate::data::{Epochs, Order, RowFilter, TaskShares};
 use crate::events;
 use crate::fault::{Fault, Result};
 use crate::frame::BatchRows;
@@ -47,15 +47,17 @@ impl ProgressLines {
 /// The identities of rows as the resumed state would have computed them, for the datasets whose rewards read other columns now.
 pub(super) type FormerIdentities = BTreeMap<DataId, Vec<u64>>;
 
-/// Reads all datasets, and shows their rows to the `review`.
+/// Reads all datasets, and shows their rows to the `reviews`, of which a mixture has one for each task.
 pub(super) fn read_tables(
     job: &Job,
     resumed: &ResumeState,
-    mut review: Option<&mut RowReview>,
+    reviews: &mut [RowReview],
 ) -> Result<(Vec<Table>, FormerIdentities)> {
     // With the held-out rows first, the review needs no memory for a training row.
     let mut datasets = Vec::from_iter(job.graph.data.iter().enumerate());
-    datasets.sort_by_key(|(index, _)| job.graph.loads(Scope::Step).any(|(data, ..)| data.0 as usize == *index));
+    let trained = job.graph.loads(Scope::Step).map(|(data, ..)| data);
+    let trained = Vec::from_iter(trained.chain(job.graph.mixed_tasks().iter().map(|task| task.rows)));
+    datasets.sort_by_key(|(index, _)| trained.contains(&DataId(*index as u32)));
 
     let mut progress = ProgressLines::new();
     let mut tables = BTreeMap::new();
@@ -70,10 +72,9 @@ pub(super) fn read_tables(
             if has_other_columns {
                 former_identities.entry(DataId(index as u32)).or_default().push(row.identity(data, former_columns));
             }
-            let Some(review) = &mut review else { return };
-            review.observe(index, row);
+            reviews.iter_mut().for_each(|review| review.observe(index, row));
             rows += 1;
-            if rows.is_multiple_of(CLOCK_ROWS) {
+            if !reviews.is_empty() && rows.is_multiple_of(CLOCK_ROWS) {
                 progress.update(|| format!("reading `{}`: {rows} so far", data.name));
             }
         };
@@ -81,13 +82,25 @@ pub(super) fn read_tables(
             data,
             Path::new(&job.base),
             Path::new(&job.out),
-            resumed.split.as_ref(),
+            if job.graph.mixture.is_some() { resumed.task_splits.get(&data.name) } else { resumed.split.as_ref() },
             &columns,
             &mut observe,
         );
         tables.insert(index, table.map_err(Fault::from));
     }
-    Ok((tables.into_values().collect::<Result<_>>()?, former_identities))
+
+    let mut tables = tables.into_values().collect::<Result<Vec<_>>>()?;
+    if let Some(mixture) = &job.graph.mixture {
+        tables[mixture.data.0 as usize] = Table::joined(&job.graph, mixture, &tables);
+        if mixture.tasks.iter().any(|task| former_identities.contains_key(&task.rows)) {
+            let of_tasks = mixture.tasks.iter().map(|task| {
+                let identities = former_identities.get(&task.rows).unwrap_or(&tables[task.rows.0 as usize].identities);
+                (task.name.as_str(), &identities[..])
+            });
+            former_identities.insert(mixture.data, rlhf_data::joined_identities(of_tasks));
+        }
+    }
+    Ok((tables, former_identities))
 }
 
 impl Setup<'_> {
@@ -113,7 +126,9 @@ impl Setup<'_> {
 
             let order = seeded(graph.order, self.job.seed, position);
             let rows = self.tables[data.0 as usize].rows();
-            self.epochs.insert(data, Epochs::new(order, rows, graph.most(axis).unwrap_or(1), filter));
+            let mut epochs = Epochs::new(order, rows, graph.most(axis).unwrap_or(1), filter);
+            epochs.shares = self.shares(data, &epochs.filter)?;
+            self.epochs.insert(data, epochs);
         }
         self.follow_edits(resumed, &former_identities)?;
         self.held_out_digest =
@@ -122,6 +137,21 @@ impl Setup<'_> {
         self.scheduled = self.scheduled_iterations();
         self.last = self.scheduled.min(self.job.iterations.unwrap_or(usize::MAX));
         Ok(())
+    }
+
+    /// The shares of the tasks, if a dataset is that of a mixture with `mix=`.
+    fn shares(&self, data: DataId, filter: &RowFilter) -> Result<Option<TaskShares>> {
+        let Some(mixture) = self.graph.mixture.as_ref().filter(|mixture| mixture.data == data) else { return Ok(None) };
+        let rows = self.tables[data.0 as usize].task_rows();
+        let shares = mixture.shares().map(|shares| TaskShares::new(&shares, rows, |row| filter.keeps(row)));
+        shares.transpose().map_err(|task| {
+            let message = format!(
+                "the task `{}` cannot have its share, since all its rows are skipped",
+                mixture.tasks[task].name
+            );
+            Fault::code(Code::TooFewRows, message)
+                .help("relax the step's `where` or `prompt_limit=`, or leave the task out")
+        })
     }
 
     /// The rows of an evaluation: all of its dataset, the first `n` of `[B: n]`, or a sample; each once per `eval_samples`.
@@ -185,7 +215,7 @@ impl Setup<'_> {
             if self.anew.contains(name) {
                 former_digests = Some(vec![]);
             } else if let Some(stored) = &stored {
-                epochs.edited = stored.edited_epoch(name)?;
+                epochs.edited = stored.edited_epoch(name)?.filter(|_| epochs.shares.is_none());
                 let is_edited =
                     resumed.data.get(data.0 as usize).is_some_and(|checksum| !table.has_checksum(*checksum));
                 if is_edited || !table.has_complete_checksum() {
@@ -199,7 +229,9 @@ impl Setup<'_> {
 
             let digests = former_digests.as_ref().unwrap_or(current);
             let moved = rlhf_data::matching_rows(digests, current);
-            if (digests != current || former_reading.is_some()) && self.graph.priority(axis).is_none() {
+            // Under shares, the cursor alone says how far each task has come.
+            let has_epochs = self.graph.priority(axis).is_none() && epochs.shares.is_none();
+            if (digests != current || former_reading.is_some()) && has_epochs {
                 let RowReading { position, batch, is_filtered, order } = former_reading.unwrap_or(reading);
                 let filter = if is_filtered { RowFilter::AtRunTime(vec![]) } else { RowFilter::None };
                 let former = Epochs::new(seeded(order, self.job.seed, position), digests.len(), batch, filter);
@@ -211,9 +243,16 @@ impl Setup<'_> {
     }
 
     /// Shows the warnings about all rows, on rank 0.
-    pub fn review_rows(&self, review: RowReview) -> Result<()> {
+    pub fn review_rows(&self, reviews: &[RowReview]) -> Result<()> {
         let findings = |masks: &[Vec<bool>]| {
-            review.findings(&Vec::from_iter(masks.iter().map(|kept| SeenRows { is_complete: true, kept })))
+            let mut seen = Vec::from_iter(masks.iter().map(|kept| SeenRows { is_complete: true, kept }));
+            if let Some(mixture) = &self.graph.mixture {
+                let joined = mixture.data.0 as usize;
+                for (task, rows) in mixture.tasks.iter().zip(self.tables[joined].task_rows()) {
+                    seen[task.rows.0 as usize].kept = masks[joined].get(rows).unwrap_or_default();
+                }
+            }
+            Vec::from_iter(reviews.iter().flat_map(|review| review.findings(&seen)))
         };
         let mask = |data| self.epochs.get(&DataId(data)).map_or(vec![], |epochs| epochs.filter.mask().to_vec());
         let mut masks = Vec::from_iter((0..self.tables.len() as u32).map(mask));

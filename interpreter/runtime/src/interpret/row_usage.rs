@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use rlhf_data::DataUse;
-use rlhf_graph::display::number::count;
+use rlhf_graph::display::number::{count, percent};
 use rlhf_graph::{Const, DataId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 
@@ -14,6 +14,9 @@ use super::schedule::{Load, Schedule};
 use crate::data;
 use crate::events;
 use crate::fault::Fault;
+
+/// A task with a smaller share of a mixture's rows is hardly trained on, unless `mix=` gives it more.
+const MIN_UNWEIGHTED_SHARE: f64 = 0.05;
 
 /// The use of a row since the ranks started. A later variant overrides an earlier one, and uses add up.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,11 +54,39 @@ impl Schedule<'_> {
         if self.setup.last > done || !self.setup.moved_rows.is_empty() {
             for load in self.reported_loads() {
                 events::emit(Event::Note { text: self.planned_rows(load, done) + &self.data_use(load.0).clauses() });
+                self.announce_tasks(load);
             }
         }
         if self.setup.rank == 0 {
             self.announce_held_out();
             (0..self.setup.graph.evals.len()).for_each(|eval| self.announce_evaluated_rows(eval));
+        }
+    }
+
+    /// Says how much of the run each task of a mixture gets.
+    fn announce_tasks(&self, (data, axis, _): Load) {
+        let graph = self.setup.graph;
+        let Some(mixture) = graph.mixture.as_ref().filter(|mixture| mixture.data == data) else { return };
+        let epochs = &self.setup.epochs[&data];
+        let prompts = self.setup.last * graph.most(axis).unwrap_or(1);
+
+        for (task, rows) in mixture.tasks.iter().zip(self.setup.tables[data.0 as usize].task_rows()) {
+            let kept = rows.filter(|row| epochs.filter.keeps(*row)).count();
+            let share = task.share.unwrap_or(kept as f64 / epochs.kept_rows() as f64);
+            let drawn = share * prompts as f64;
+            let mut text =
+                format!("task  {}: {} of the prompts, from {}", task.name, percent(share), count(kept, "row"));
+            if drawn >= 1.5 * kept as f64 && kept > 0 {
+                text += &format!(", each about {:.0} times", drawn / kept as f64);
+            }
+            events::emit(Event::Note { text });
+
+            if task.share.is_none() && share < MIN_UNWEIGHTED_SHARE {
+                let message =
+                    format!("without `mix=`, the task `{}` has only {} of the prompts", task.name, percent(share));
+                let help = format!("`mix={}` gives all tasks the same share", vec!["1"; mixture.tasks.len()].join(","));
+                self.setup.warn(Fault::new(message).help(help));
+            }
         }
     }
 
@@ -210,7 +241,7 @@ impl Schedule<'_> {
         if rows < table.rows() {
             text += &format!("; {} {}", table.rows() - rows, self.filter_reason());
         }
-        if table.sources.count() > 1 {
+        if table.sources.count() > 1 && table.task_rows().is_empty() {
             text += &format!("; {} sources", table.sources.count());
         }
         let epoch = data::batches(rows, batch);
@@ -222,7 +253,7 @@ impl Schedule<'_> {
             }
         } else if self.setup.last < epoch {
             text += &format!("; an epoch would take {epoch}");
-        } else if epoch > 0 && remainder > 0 && (used < rows || !is_upper_bound) {
+        } else if epoch > 0 && remainder > 0 && epochs.shares.is_none() && (used < rows || !is_upper_bound) {
             text += &format!("; an epoch leaves out {}, too few for a batch", count(remainder, "row"));
         }
         text

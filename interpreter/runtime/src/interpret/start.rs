@@ -80,14 +80,17 @@ impl<'a> Rank<'a> {
         rlhf_workers::reward::LAUNCH_ID.get_or_init(|| writers.token);
         let mut rewards = StartingRewards::new(job, world.rank());
 
-        let mut review = (world.rank() == 0).then(|| RowReview::new(&job.graph));
-        let (tables, former_identities) = read_tables(job, &resumed, review.as_mut())?;
+        let reviewed = if world.rank() == 0 { job.graph.by_task() } else { vec![] };
+        let mut reviews = Vec::from_iter(reviewed.iter().map(|task| RowReview::new(task)));
+        let (tables, former_identities) = read_tables(job, &resumed, &mut reviews)?;
         let mut setup = Setup::load(job, program, world.size(), device, template_time, tables)?;
         setup.branched_after = resumed.inheritance.as_ref().map(|_| resumed.iteration);
         setup.anew.clone_from(&resumed.anew);
         // Fake peers would do none of the work.
         setup.prepare_rows(&resumed, former_identities, all_ranks.filter(|_| job.only_rank.is_none()).as_deref())?;
-        review.map_or(Ok(()), |review| setup.review_rows(review))?;
+        if !reviews.is_empty() {
+            setup.review_rows(&reviews)?;
+        }
         let setup = &*slot.insert(setup);
         let environments = Environments::start(job, setup.rank)?;
 

@@ -7,11 +7,11 @@ use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use serde::{Deserialize, Serialize};
 
-use super::{Rank, reward_spreads, sampling_health};
+use super::{Rank, reward_spreads, sampling_health, source_rewards};
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::{Topic, pack_json, unpack_json};
-use crate::save::{rewards_by_source, run_lengths, sample_lines};
+use crate::save::{run_lengths, sample_lines};
 
 /// The contents of the logs for one iteration.
 #[derive(Serialize, Deserialize)]
@@ -38,7 +38,8 @@ impl Rank<'_> {
         sampling_health::log(setup.graph, frame);
         self.guards.check_iteration(&self.rewards, frame)?;
 
-        let mut report = Report { sources: rewards_by_source(setup, frame)?, ..frame.report() };
+        let mut report = frame.report();
+        source_rewards::add(setup, frame, &mut report)?;
         reward_spreads::add(setup.graph, frame, &mut report)?;
         let summary = Summary { samples: sample_lines(setup, frame)?, report, lengths: run_lengths(setup, frame)? };
         if setup.rank == reporter && reporter > 0 {

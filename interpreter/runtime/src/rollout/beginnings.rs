@@ -82,7 +82,8 @@ impl<'a> Beginnings<'a> {
 
     /// A response of this replica before its first sampled token. Given tokens have no log-probabilities yet.
     pub fn response(&self, index: usize, prompt: &[u32]) -> Result<OpenResponse> {
-        let RolloutCall { setup, node, model, max_tokens, .. } = self.call;
+        let RolloutCall { setup, node, model, .. } = self.call;
+        let max_tokens = self.call.limit_of_case(self.batch.cases[self.prompt(index)]);
         if self.condition.as_ref().is_some_and(|holds| holds[index] == 0.0) {
             let episode = setup.graph.environment(self.call.rollout).map(|_| (Episode::skipped(), Default::default()));
             return Ok(OpenResponse { has_ended: true, episode, ..OpenResponse::default() });

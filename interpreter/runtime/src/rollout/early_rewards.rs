@@ -27,6 +27,8 @@ pub struct EarlyCalls {
     /// The arguments and context of each call that has not started, by response. The response's text and tokens are
     /// filled in when it ends.
     waiting: RefCell<HashMap<usize, (Vec<Json>, RunContext)>>,
+    /// The responses for which any rank calls the reward, ascending.
+    called: Vec<usize>,
     texts: Vec<TextParam>,
     rule: TextRule,
     asks_tokens: bool,
@@ -72,7 +74,7 @@ impl Rewards<'_> {
             let Instruction::Call(id) = *instruction else {
                 continue;
             };
-            let NodeKind::Reward { reward, args, condition: None, value } = &graph.dag.node(id).kind else {
+            let NodeKind::Reward { reward, args, condition, value } = &graph.dag.node(id).kind else {
                 continue;
             };
             let axes = &graph.value(*value).ty.axes;
@@ -82,6 +84,7 @@ impl Rewards<'_> {
             if *axes != graph.value(*text).ty.axes
                 || scored_rollout(graph, args) != Some(call.rollout)
                 || !args.iter().all(|arg| is_text(arg) || is_known(arg))
+                || !condition.iter().all(is_known)
             {
                 continue;
             }
@@ -95,12 +98,13 @@ impl Rewards<'_> {
                 }
             };
             let values = args.iter().map(evaluated).collect::<Result<Vec<_>>>()?;
+            let called = self.called(id, frame)?;
             let (started, callers) = self.callers(id, *reward);
             if !callers.has(setup.rank) || !started.workers()?.calls_early() {
                 continue;
             }
 
-            let responses = assignment.responses(setup.rank);
+            let responses = assignment.responses(setup.rank).filter(|r| called.binary_search(r).is_ok());
             let responses = Vec::from_iter(responses.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
             let declared = &graph.rewards[reward.0 as usize];
             let arguments = reward_calls::arguments(declared, &values, axes, shapes, &responses)?;
@@ -117,6 +121,7 @@ impl Rewards<'_> {
                 node: id,
                 stream: CallStream::start(started.workers()?.clone()),
                 waiting: RefCell::new(responses.iter().copied().zip(arguments.into_iter().zip(contexts)).collect()),
+                called,
                 texts: texts.collect(),
                 rule: TextRule::of(setup, call.rollout),
                 asks_tokens: started.asks_tokens,
@@ -146,7 +151,8 @@ impl EarlyCalls {
         let asks_tokens = self.asks_tokens;
         let asks_texts = self.asks_texts;
 
-        self.stream.submit(ended.index, move || {
+        let position = self.called.partition_point(|earlier| *earlier < ended.index);
+        self.stream.submit(position, move || {
             for TextParam { position, name, elem, member } in texts {
                 arguments[position] = argument(&name, elem, &Scalar::Text(Some(rule.member(member, &response))));
             }

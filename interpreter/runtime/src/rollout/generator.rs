@@ -10,6 +10,7 @@ use rlhf_plan::job::Event;
 use rlhf_plan::kv_cache::CacheBudget;
 use tch::Tensor;
 
+use super::cases::SamplingPass;
 use super::early_rewards::EarlyCalls;
 use super::engines::{Engines, RemoteSampler};
 use super::episode::Environments;
@@ -85,23 +86,36 @@ impl<'a> Generator<'a> {
 
         let mut round = self.prepare(id, call, frame)?;
         let mut inexact = vec![];
-        let mut early_rewards = vec![];
         let mut weight_syncs = vec![];
 
-        // One pass is usual. More follow while episodes wait for another role's model, or are restarted.
-        let models = Vec::from_iter([call.model].into_iter().chain(node.kind.other_models()));
-        for model in models.iter().cycle() {
-            round.model = *model;
-            let (mut sampled, reward_calls) = self.sample(&round, copies, messages, rewards, frame)?;
-            early_rewards.extend(reward_calls);
-            weight_syncs.extend(sampled.weight_sync.take());
-            inexact.append(&mut sampled.inexact);
-            round.extend(sampled);
+        // Only single turns that these ranks sample are streamed.
+        let passes = call.passes()?;
+        let is_streamed = matches!(node.kind, NodeKind::Generate { engine: None, .. })
+            && passes.iter().any(|pass| pass.with.is_none());
+        let early_rewards = if is_streamed { rewards.early_calls(call, &round.batches[0], frame)? } else { vec![] };
 
-            let mesh = &*copies.model(id)?.groups.all;
-            if !round.awaits_other_model(mesh)? && !round.restart_lost(frame.iteration, mesh)? {
-                break;
+        let models = Vec::from_iter([call.model].into_iter().chain(node.kind.other_models()));
+        for pass in &passes {
+            let others = round.set_aside_others(pass);
+            // A pass is repeated while episodes wait for another role's model, or are restarted.
+            for model in models.iter().cycle() {
+                round.model = *model;
+                let streamed = if pass.with.is_none() { &early_rewards[..] } else { &[] };
+                let mut sampled = self.sample((&round, pass), copies, messages, streamed, frame)?;
+                weight_syncs.extend(sampled.weight_sync.take());
+                // With an engine, only one rank has the responses. All ranks get their indices, since all take part in rescoring.
+                let position = |index: &usize| round.responses.get(*index).map_or(*index, |response| response.position);
+                inexact.extend(sampled.inexact.iter().map(position));
+                round.extend(sampled);
+
+                let mesh = &*copies.model(id)?.groups.all;
+                if pass.with.is_none()
+                    || !(round.awaits_other_model(mesh)? || round.restart_lost(frame.iteration, mesh)?)
+                {
+                    break;
+                }
             }
+            round.put_back(others);
         }
         let rollout = self.finish(round, &inexact, copies, frame.iteration)?;
 
@@ -120,19 +134,19 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Samples the round's tokens, on these ranks or through servers, with the call's environment if it has one. Also returns the
-    /// reward calls that have begun meanwhile.
+    /// Samples the tokens of one pass, on these ranks or through servers, with its environment if it has one.
     fn sample(
         &mut self,
-        round: &SamplingRound,
+        (round, pass): (&SamplingRound, &SamplingPass),
         copies: &mut WeightCopies,
         messages: &mut Messages,
-        rewards: &Rewards,
+        early_rewards: &[EarlyCalls],
         frame: &Frame,
-    ) -> Result<(Sampled, Vec<EarlyCalls>)> {
+    ) -> Result<Sampled> {
         let SamplingRound { id, call, model, .. } = *round;
         let RolloutCall { setup, node, .. } = call;
-        let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
+        let SamplingPass { sampling, with, max_tokens, .. } = *pass;
+        let NodeKind::Generate { engine, .. } = &node.kind else {
             return Err(Fault::internal("expected a `Generate` node"));
         };
 
@@ -155,7 +169,7 @@ impl<'a> Generator<'a> {
             group: round.group,
             first_samples: &round.per_group(|response| response.sample),
             slices: &slices,
-            sampling: &sampler_options(sampling, call.max_tokens),
+            sampling: &sampler_options(sampling, max_tokens),
             key: SampleKey {
                 seed: setup.job.seed,
                 call: call_key(node, round.batches[0].key),
@@ -170,13 +184,8 @@ impl<'a> Generator<'a> {
             None => None,
         };
 
-        // Only single turns that these ranks sample are streamed.
-        let early_rewards = match (with, engine) {
-            (None, None) => rewards.early_calls(call, &round.batches[0], frame)?,
-            _ => vec![],
-        };
         for response in round.responses.iter().filter(|response| response.state.has_ended) {
-            begin_rewards(&early_rewards, response, &response.state.tokens);
+            begin_rewards(early_rewards, response, &response.state.tokens);
         }
 
         let tokenizer = setup.tokenizer(model);
@@ -191,13 +200,14 @@ impl<'a> Generator<'a> {
             },
             poll: &mut report_progress(node, frame.iteration, slices.iter().map(Slice::budget).sum()),
             on_token: &|new: NewToken| {
-                if new.is_last {
-                    begin_rewards(&early_rewards, &round.responses[new.response], new.tokens);
+                let response = &round.responses[new.response];
+                if new.is_last || new.tokens.len() == response.max_tokens {
+                    begin_rewards(early_rewards, response, new.tokens);
                 }
             },
         })?;
         report_warnings(setup, node, &sampled.warnings);
-        Ok((sampled, early_rewards))
+        Ok(sampled)
     }
 
     /// Rescores the sampled tokens where needed, and keeps the open responses. Returns the oldest batch, on its holders.

@@ -124,7 +124,7 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
         frame.env.values.insert(*id, value);
     }
 
-    episode::metrics::report(graph, &sampled, frame)?;
+    episode::metrics::report(setup, &sampled, frame)?;
     frame.rollouts.insert(sampled.id, sampled);
     Ok(())
 }
@@ -211,10 +211,10 @@ fn history(prompt: Conversation, response: &Response, tokenizer: &Tokenizer) -> 
     prompt.followed_by(&messages[..end]).with_token_ids(response.context(response.tokens.len()).into())
 }
 
-/// The role of each token of an agent's episode.
+/// The role of each token of an agent's episode. In a mixture, the responses of other tasks have the empty role.
 fn token_roles(response: &Response) -> impl Iterator<Item = Arc<str>> {
     response.episode.iter().flat_map(|episode| {
         let roles = Vec::from_iter(episode.roles().map(Arc::from));
-        episode.by_token(response.tokens.len()).map(move |(turn, _)| Arc::clone(&roles[turn]))
+        episode.by_token(response.tokens.len()).map(move |(turn, _)| roles.get(turn).cloned().unwrap_or_default())
     })
 }

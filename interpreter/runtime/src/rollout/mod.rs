@@ -22,6 +22,7 @@
 //! |---|---|---|
 //! | `generate` | `generator` | the three steps |
 //! | prepare | `prompts` | from the program's expressions to token ids |
+//! | | `cases` | the environment, options and limit that each row chooses |
 //! | | `beginnings` | `where:`, `prefix:` and `keep:` |
 //! | | `sampling_round` | the batches and responses of one round, through all steps |
 //! | | `open_responses` | the responses between rounds, and their stored form |
@@ -69,6 +70,7 @@
 mod answer;
 mod answered_episodes;
 mod beginnings;
+mod cases;
 mod derived;
 mod early_rewards;
 mod engines;

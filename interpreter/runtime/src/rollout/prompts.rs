@@ -112,10 +112,9 @@ impl<'a> RolloutCall<'a> {
         }
     }
 
-    /// The `turns:` of the call's environment, or 1.
+    /// The most `turns:` among the call's environments, or 1.
     pub fn max_turns(self) -> usize {
-        let graph = self.setup.graph;
-        graph.environment(self.rollout).and_then(|env| graph.rewards[env.0 as usize].turns).unwrap_or(1)
+        self.setup.graph.max_turns(self.rollout).unwrap_or(1)
     }
 
     /// Evaluates the prompts, as they were when the batch began.
@@ -166,7 +165,6 @@ impl<'a> RolloutCall<'a> {
     /// the index and the tokens of each.
     pub fn check_lengths(self, lengths: &[(usize, usize)], frame: &Frame) -> Result<()> {
         let graph = self.setup.graph;
-        let max_tokens = self.max_tokens;
         let empty = lengths.iter().find(|(_, length)| *length == 0);
         if let (NodeKind::Generate { .. }, Some((i, _))) = (&self.node.kind, empty) {
             let row = row_number(&self.rows(frame)?, *i);
@@ -178,8 +176,13 @@ impl<'a> RolloutCall<'a> {
         let positions = self.setup.config(self.model).positions;
         let context = self.context.filter(|context| *context < positions);
         let positions = context.unwrap_or(positions);
-        let longest = lengths.iter().copied().max_by_key(|(_, length)| *length);
-        let Some((index, length)) = longest.filter(|(_, length)| length + max_tokens > positions) else {
+        if lengths.iter().all(|(_, length)| length + self.max_tokens <= positions) {
+            return Ok(());
+        }
+        let cases = self.cases_of_prompts(frame)?;
+        let with_limits = lengths.iter().map(|&(index, length)| (index, length, self.limit_of_case(cases[index])));
+        let longest = with_limits.max_by_key(|(_, length, limit)| length + limit);
+        let Some((index, length, max_tokens)) = longest.filter(|(_, length, limit)| length + limit > positions) else {
             return Ok(());
         };
 

@@ -113,7 +113,7 @@ impl<'a> Rewards<'a> {
     }
 
     /// The elements of a reward's result for which it is called, ascending. Collective over the section.
-    fn called(&self, id: NodeId, frame: &Frame) -> Result<Vec<usize>> {
+    pub(super) fn called(&self, id: NodeId, frame: &Frame) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
         let node = graph.dag.node(id);
         let axes = &graph.value(reward_parts(node)?.2).ty.axes;
@@ -170,7 +170,7 @@ impl<'a> Rewards<'a> {
             events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
         }
         let target = scored_responses(graph, args, axes, shapes);
-        let mut info = RewardInfo::of(name(graph, id), logs, target, scored.worst);
+        let mut info = RewardInfo::of(name(graph, id, reward), logs, target, scored.worst);
         let has_only_failures = scored.worst.is_none() && !scored.failed_calls.is_empty();
         if has_only_failures && frame.earlier_worst.leaves_unranked(node, workers.reward()) {
             info.has_unranked_failures = true;
@@ -303,16 +303,28 @@ impl<'a> Rewards<'a> {
             workers.check_columns([(&*node.name, &BTreeSet::new())])?;
             return Ok(context);
         };
-        workers.check_columns(self.setup.tables[data].names.by_source(&graph.data[data].name))?;
-        context.data_source = graph.data[data].path.clone();
-
+        let table = &self.setup.tables[data];
         let rows = data_rows(graph, axes, frame)?;
+        let calls_per_row = numel(axes, &frame.env.shapes)? / rows.len().max(1);
+
+        // In a mixture, the columns are those of the tasks whose rows are scored.
+        let mut origins = vec![table];
+        if !table.task_rows().is_empty() {
+            origins = Vec::from_iter(
+                calls.iter().filter_map(|call| Some(table.origin_of(*rows.get(call / calls_per_row)?).0)),
+            );
+            origins.dedup_by(|a, b| std::ptr::eq(*a, *b));
+        }
+        for origin in origins {
+            workers.check_columns(origin.names.by_source(&origin.data().name))?;
+            context.data_source.clone_from(&origin.data().path);
+        }
+
         if workers.asks(ContextField::Rows) && !rows.is_empty() {
-            let calls_per_row = numel(axes, &frame.env.shapes)? / rows.len();
             let mut row_cache = HashMap::new();
             for row in calls.iter().map(|call| rows[call / calls_per_row]) {
                 if let Entry::Vacant(unread) = row_cache.entry(row) {
-                    unread.insert(Arc::new(self.setup.tables[data].for_rewards(row)?));
+                    unread.insert(Arc::new(table.for_rewards(row)?));
                 }
                 context.rows.push(row_cache[&row].clone());
             }
@@ -470,23 +482,15 @@ fn prompt(graph: &Graph, rollout: RolloutId) -> Option<ExprRef> {
     }
 }
 
-/// The reward that a node calls, or the environment of its episodes.
-pub(super) fn external(kind: &NodeKind) -> Option<RewardId> {
-    match kind {
-        NodeKind::Reward { reward, .. } => Some(*reward),
-        NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
-        _ => None,
-    }
-}
-
-/// The prefix of a call's metrics: the name of its reward or environment, or of the call where there are several.
-pub(super) fn name(graph: &Graph, id: NodeId) -> String {
+/// The prefix of the metrics of a reward or an environment in one call: its name, or that of the call if there are several.
+pub(super) fn name(graph: &Graph, id: NodeId, reward: RewardId) -> String {
     let node = graph.dag.node(id);
-    let reward_of = |id: NodeId| external(&graph.dag.node(id).kind);
-    let calls = graph.order(node.scope).into_iter().filter(|other| reward_of(*other) == reward_of(id));
-    let is_only_use = calls.count() == 1;
-    match reward_of(id) {
-        Some(reward) if is_only_use => graph.rewards[reward.0 as usize].name.clone(),
-        _ => node.name.clone(),
+    let calls =
+        graph.order(node.scope).into_iter().filter(|other| graph.dag.node(*other).kind.externals().contains(&reward));
+    let declared = &graph.rewards[reward.0 as usize].name;
+    match (calls.count(), node.kind.externals().len()) {
+        (1, _) => declared.clone(),
+        (_, 1) => node.name.clone(),
+        _ => format!("{}.{declared}", node.name),
     }
 }

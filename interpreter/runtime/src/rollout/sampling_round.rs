@@ -15,9 +15,11 @@ use std::sync::Arc;
 use rlhf_comm::{Combine, Group};
 use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope, With};
 use rlhf_kernels::philox;
+use rlhf_text::{Message, Tokenizer};
 use tch::Tensor;
 
 use super::beginnings::Beginnings;
+use super::cases::SamplingPass;
 use super::episode::{self, EpisodeConfig};
 use super::holders::Assignment;
 use super::open_responses::{BatchKey, OpenBatch, OpenBatches, OpenResponse};
@@ -37,7 +39,7 @@ pub struct SamplingRound<'a> {
     pub model: ModelId,
     /// The open batches, oldest first.
     pub batches: Vec<RoundBatch<'a>>,
-    /// The responses of all batches, in that order.
+    /// The responses of all batches, in that order. During a pass, those of other passes are set aside.
     pub responses: Vec<RoundResponse>,
     /// Consecutive responses that share a prompt.
     pub group: usize,
@@ -53,6 +55,8 @@ pub struct RoundBatch<'a> {
     /// All its prompts, and their RNG keys.
     pub prompts: Vec<Prompt>,
     pub keys: Vec<u64>,
+    /// The case of each prompt.
+    pub cases: Vec<usize>,
     pub assignment: Assignment,
     /// The end of its slice, in tokens and in turns.
     token_end: usize,
@@ -67,6 +71,10 @@ pub struct RoundResponse {
     /// The prompt's index in the batch, and the response's index in the group.
     pub prompt_index: usize,
     pub sample: usize,
+    /// Its position among all responses of the round.
+    pub position: usize,
+    /// The limit of its case.
+    pub max_tokens: usize,
     pub prompt: Arc<[u32]>,
     pub state: Rc<OpenResponse>,
     /// The response's length before sampling, and the length that it may reach. They are equal if it waits.
@@ -99,6 +107,7 @@ impl<'a> SamplingRound<'a> {
                 key,
                 frame,
                 keys: sample_keys(&call.rows(frame)?),
+                cases: call.cases_of_prompts(frame)?,
                 assignment: Assignment::new(call, mesh, &prompts, frame)?,
                 prompts,
                 token_end: stale.slice_end(slice, call.max_tokens),
@@ -126,14 +135,18 @@ impl<'a> SamplingRound<'a> {
 
                 let turns = state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
                 let start = state.tokens.len();
+                let max_tokens = call.limit_of_case(batch.cases[index / group]);
+                let slice_end = batch.token_end.min(max_tokens).max(start);
                 responses.push(RoundResponse {
                     batch: batch_index,
                     index,
                     prompt_index: index / group,
                     sample: index % group,
+                    position: responses.len(),
+                    max_tokens,
                     prompt: prompt_tokens[part].clone(),
                     start,
-                    end: if state.has_ended || turns >= batch.turn_end { start } else { batch.token_end.max(start) },
+                    end: if state.has_ended || turns >= batch.turn_end { start } else { slice_end },
                     state,
                     unscored,
                     is_sampled: false,
@@ -147,6 +160,19 @@ impl<'a> SamplingRound<'a> {
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
         Ok(SamplingRound { id, call, model: call.model, batches, responses, group, restarts: 0 })
+    }
+
+    /// Begins a pass: takes out the responses of other passes, and returns them.
+    pub fn set_aside_others(&mut self, pass: &SamplingPass) -> Vec<RoundResponse> {
+        self.restarts = 0;
+        let case = |response: &RoundResponse| self.batches[response.batch].cases[response.prompt_index];
+        self.responses.extract_if(.., |response| !pass.cases.contains(&case(response))).collect()
+    }
+
+    /// Ends a pass, and puts back the responses that it has set aside.
+    pub fn put_back(&mut self, others: Vec<RoundResponse>) {
+        self.responses.extend(others);
+        self.responses.sort_by_key(|response| response.position);
     }
 
     /// A value for each group of responses that share a prompt, from its first response.
@@ -217,7 +243,7 @@ impl<'a> SamplingRound<'a> {
                 state.tokens.extend(tokens);
                 state.has_ended = match &episode {
                     Some((_, progress)) => progress.paused.is_none(),
-                    None => finished || state.tokens.len() == self.call.max_tokens,
+                    None => finished || state.tokens.len() == response.max_tokens,
                 };
                 state.finished = finished;
                 state.episode = episode;
@@ -239,10 +265,6 @@ impl<'a> SamplingRound<'a> {
     /// Empties the responses whose episodes were lost, for sampling in `iteration`. Returns whether any replica has one.
     /// Collective over the call's `mesh`.
     pub fn restart_lost(&mut self, iteration: usize, mesh: &dyn Group) -> Result<bool> {
-        if self.call.setup.graph.environment(self.call.rollout).is_none() {
-            return Ok(false);
-        }
-
         for response in &mut self.responses {
             if let Some((lost, _)) = response.state.episode.as_ref().filter(|(_, progress)| progress.is_lost) {
                 let episode =
@@ -356,11 +378,16 @@ impl<'a> SamplingRound<'a> {
 
     /// The responses of a batch so far, on their holders. Collective over the mesh of `model`.
     pub fn rollout(&self, batch_index: usize, model: &Model) -> Result<Rollout> {
+        let has_episodes = self.call.setup.graph.environment(self.call.rollout).is_some();
         let response = |sampled: &RoundResponse| {
             let state = &sampled.state;
             let mut episode = state.episode.as_ref().map(|(episode, _)| episode.clone());
             if let Some(paused) = episode.as_mut().filter(|_| !state.has_ended) {
                 paused.env_tokens.retain(|reply| reply.before < state.tokens.len());
+            }
+            // If other rows have an environment, a response of a single turn is an episode too.
+            if episode.is_none() && has_episodes {
+                episode = Some(sampled.as_episode(self.call.setup.tokenizer(self.call.model)));
             }
             let response =
                 Response::sampled(sampled.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
@@ -384,6 +411,21 @@ impl<'a> SamplingRound<'a> {
 }
 
 impl RoundResponse {
+    /// The episode of a response that was sampled without an environment. It has one turn, and no reward.
+    fn as_episode(&self, tokenizer: &Tokenizer) -> Episode {
+        let prompt = self.prompt.to_vec();
+        if self.state.tokens.is_empty() {
+            return Episode { prompt, ..Episode::skipped() };
+        }
+        Episode {
+            prompt,
+            messages: vec![Message::new("assistant", tokenizer.decode(&self.state.tokens))],
+            rewards: vec![0.0],
+            end: if self.state.finished { EpisodeEnd::Done } else { EpisodeEnd::Tokens },
+            ..Episode::default()
+        }
+    }
+
     /// Whether `model` has yet to sample it in this round.
     fn is_due(&self, call: RolloutCall, model: ModelId) -> bool {
         !self.is_sampled && (self.end == self.start || self.next_model(call).is_none_or(|next| next == model))

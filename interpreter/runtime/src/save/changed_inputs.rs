@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_graph::{DataId, Init, ModelId, ModelKind, RewardColumns, Scope};
+use rlhf_graph::{DataFormat, DataId, Init, ModelId, ModelKind, RewardColumns, Scope};
 use rlhf_plan::job::Event;
 use rlhf_workers::process::UserCode;
 
@@ -66,6 +66,12 @@ impl Saver<'_> {
 
         for id in self.changed_data() {
             let data = &graph.data[id.0 as usize];
+            // The file of a task is named below, with the effect on the joined rows of its mixture.
+            let mixture = graph.mixture.as_ref().filter(|mixture| mixture.tasks.iter().any(|task| task.rows == id));
+            if data.format == DataFormat::Mixture && self.resumed.inheritance.is_none() {
+                continue;
+            }
+
             // A branch has listed its changes.
             if self.resumed.inheritance.is_some() {
                 if self.setup.epochs.contains_key(&id) && self.setup.inherits(&data.name) {
@@ -84,7 +90,8 @@ impl Saver<'_> {
                 } else {
                     ""
                 };
-            let help = format!("the run resumes with the rows as they are now: {}", self.effect_of_edit(id));
+            let effect = self.effect_of_edit(mixture.map_or(id, |mixture| mixture.data));
+            let help = format!("the run resumes with the rows as they are now: {effect}");
             self.setup.warn(Fault::new(message).at(data.path_span).help(help));
         }
 
@@ -129,8 +136,13 @@ impl Saver<'_> {
                 } else {
                     ""
                 };
+                let order = if self.setup.epochs.get(&data).is_some_and(|epochs| epochs.shares.is_some()) {
+                    "but a task with other rows is shuffled again"
+                } else {
+                    "and whether this epoch has used them"
+                };
                 format!(
-                    "{} removed and {added} added; the others keep their state, and whether this epoch has used them{caveat}",
+                    "{} removed and {added} added; the others keep their state, {order}{caveat}",
                     moved.len() - remaining
                 )
             }

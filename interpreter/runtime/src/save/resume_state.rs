@@ -47,6 +47,9 @@ pub struct ResumeState {
     /// The border of a held-out share. Since format 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split: Option<Split>,
+    /// In a mixture, each task has its own. They are stored by the names of their datasets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub task_splits: BTreeMap<String, Split>,
     /// The undeclared columns that the stored identities of rows cover, by dataset. Since format 8.
     #[serde(default)]
     pub reward_columns: BTreeMap<String, RewardColumns>,
@@ -200,6 +203,7 @@ impl ResumeState {
         self.cursors.retain(|name, _| !inheritance.anew.contains(name));
         self.weights.retain(|name, _| !inheritance.replaced_models.contains(name));
         self.split.take_if(|_| inheritance.splits_again);
+        self.task_splits.retain(|_, _| !inheritance.splits_again);
     }
 
     /// The cursor of a dataset before the batches that were read ahead.
@@ -247,6 +251,9 @@ impl Saver<'_> {
             Ok((state.name.clone(), text.unwrap_or_default()))
         });
 
+        let is_mixture = graph.mixture.is_some();
+        let splits =
+            || self.setup.tables.iter().filter_map(|table| Some((table.data().name.clone(), table.split.clone()?)));
         Ok(ResumeState {
             format_version: versions::RESUME_STATE,
             iteration,
@@ -256,7 +263,8 @@ impl Saver<'_> {
             cursors: position.cursors.clone(),
             queues: position.queues.clone(),
             data: self.setup.tables.iter().map(Table::checksum).collect(),
-            split: self.setup.tables.iter().find_map(|table| table.split.clone()),
+            split: splits().find(|_| !is_mixture).map(|(_, split)| split),
+            task_splits: splits().filter(|_| is_mixture).collect(),
             reward_columns: graph
                 .data
                 .iter()

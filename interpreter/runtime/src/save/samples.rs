@@ -3,7 +3,6 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
-use indexmap::IndexMap;
 use rlhf_data::Table;
 use rlhf_graph::{ExprRef, Member, Node, NodeKind, Scope};
 use rlhf_image::{ImageId, data_uri, reference, tokens};
@@ -43,24 +42,22 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     Ok(lines.into_iter().map(|(_, line)| line).collect())
 }
 
-/// The metric `reward` of each source in the batch: the mean over the step's first call that has rewards.
-pub fn rewards_by_source(setup: &Setup, frame: &Frame) -> Result<IndexMap<String, IndexMap<String, f64>>> {
-    let mut rewards = BTreeMap::<&str, Vec<f64>>::new();
+/// The rewards of each source's responses in the step's first call that has any, and the number of responses to a row.
+pub fn rewards_by_source<'a>(setup: &'a Setup, frame: &'a Frame) -> Result<(BTreeMap<&'a str, Vec<f64>>, usize)> {
     let has_sources = setup.tables.iter().any(|table| table.sources.count() > 1);
-    for id in setup.graph.order(Scope::Step) {
-        if has_sources
-            && rewards.is_empty()
-            && let Some(call) = CallSamples::of(setup, frame, setup.graph.dag.node(id))?
+    for id in setup.graph.order(Scope::Step).into_iter().filter(|_| has_sources) {
+        let Some(call) = CallSamples::of(setup, frame, setup.graph.dag.node(id))? else { continue };
+        let mut rewards = BTreeMap::<&str, Vec<f64>>::new();
+        for (source, reward) in
+            call.rewards.iter().enumerate().filter_map(|(index, reward)| Some((call.source(index)?, *reward)))
         {
-            let scored = call.rewards.iter().enumerate().filter(|(_, reward)| reward.is_finite());
-            for (source, reward) in scored.filter_map(|(index, reward)| Some((call.source(index)?, *reward))) {
-                rewards.entry(source).or_default().push(reward);
-            }
+            rewards.entry(source).or_default().push(reward);
+        }
+        if rewards.values().flatten().any(|reward| reward.is_finite()) {
+            return Ok((rewards, call.rewards.len() / call.rows.len()));
         }
     }
-
-    let mean = |rewards: Vec<f64>| [("reward".into(), rewards.iter().sum::<f64>() / rewards.len() as f64)].into();
-    Ok(rewards.into_iter().map(|(source, rewards)| (source.into(), mean(rewards))).collect())
+    Ok((BTreeMap::new(), 1))
 }
 
 /// The responses of a `generate` or `answer` call, with their rows and rewards.

@@ -266,7 +266,7 @@ impl RowExpr {
             let operand = match node.kind {
                 Kind::Op(Op::OnText(System)) => 1,
                 Kind::Op(Op::OnText(
-                    Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options | Images,
+                    Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options | Images | Plain,
                 )) => 0,
                 _ => return Some(node.column()?.0),
             };

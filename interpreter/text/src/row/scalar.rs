@@ -94,6 +94,7 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
         }
         (TextOp::Reply, Chat(x), _) => Chat(x.followed_by(&y?.chat().messages)),
         (TextOp::Images, _, Some(Scalar::Json(references))) => Chat(images::insert(&x.chat(), references)),
+        (TextOp::Plain, ..) => Chat(Conversation::new([Message::new(crate::PLAIN_TEXT, a.unwrap_or_default())])),
         (TextOp::Options, ..) => Chat(x.chat().with_options(b.unwrap_or_default())),
         (_, Text(_), _) => match op.apply(a, b, regex)? {
             Primitive::Number(x) => Num(x),

@@ -117,7 +117,7 @@ impl Writer<'_> {
                 self.call(Builtin::Top, &args[..1], &extra)
             }
             // These operations are evident from the result's axes.
-            Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps => self.write(args[0], outer),
+            Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps | Op::OnText(TextOp::Plain) => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
             Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options | TextOp::Images) => {
                 self.call(Builtin::Chat, args, &[])

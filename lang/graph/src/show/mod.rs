@@ -37,14 +37,16 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             };
             format!("load {size} of {}{}{priority}", data.path, filter.unwrap_or_default())
         }
-        NodeKind::Generate { model, prompt: from, chat, sampling, stale, with, start, .. } => {
+        NodeKind::Generate { model, prompt: from, chat, sampling, stale, start, .. } => {
             let mut text = format!("generate by {}", version(graph, *model, node.scope));
             text.extend(
                 node.kind.other_models().into_iter().map(|other| format!(" and {}", version(graph, other, node.scope))),
             );
             text += &format!(", from {}", truncate(&prompt(graph, *from, *chat)));
-            if let Some(with) = with {
-                text += &format!(", with {}", graph.rewards[with.env.0 as usize].name);
+            let environments = node.kind.externals().into_iter().map(|env| &*graph.rewards[env.0 as usize].name);
+            let environments = Vec::from_iter(environments).join(" or ");
+            if !environments.is_empty() {
+                text += &format!(", with {environments}");
             }
 
             match start.prefix {

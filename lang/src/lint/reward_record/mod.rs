@@ -153,13 +153,13 @@ impl<'a> SamplingCall<'a> {
         }
 
         // `measure=` stands in for a reward only where the program judges the responses in no other way.
+        let graph = self.program.analysis.graph;
         let (measures, others): (Vec<&Metric>, Vec<&Metric>) =
-            self.metrics().partition(|metric| metric.name == HELD_MEASURE);
+            self.metrics().partition(|metric| graph.written_name(&metric.name) == HELD_MEASURE);
         let verdicts = [others, measures].map(|metrics| self.outermost_verdicts(metrics.iter().map(|m| m.expr)));
         let candidates = verdicts.into_iter().find(|candidates| !candidates.is_empty()).unwrap_or_default();
 
         // Of a score and of what the metrics derive from it, the score is the reward.
-        let graph = self.program.analysis.graph;
         let is_common_part = |part: &&ExprRef| candidates.iter().all(|other| graph.unfolded(*other).contains(part));
         let judgement = candidates.iter().find(is_common_part).copied();
         Ok(judgement.map(|reward| (reward, RewardOrigin::OnlyJudgement)))
@@ -167,10 +167,12 @@ impl<'a> SamplingCall<'a> {
 
     /// The value that the program logs as the reward.
     fn logged(&self) -> Option<ExprRef> {
+        let graph = self.program.analysis.graph;
         let is_step = self.scope == Scope::Step;
         let names: &[&str] = if is_step { &["reward", "held_reward", "score"] } else { &["held_reward", "reward"] };
         names.iter().find_map(|name| {
-            let (value, _) = self.program.reduced(self.metrics().find(|metric| metric.name == *name)?)?;
+            let (value, _) =
+                self.program.reduced(self.metrics().find(|metric| graph.written_name(&metric.name) == *name)?)?;
             let rollouts = &self.program.judgements.inputs(value).rollouts;
             let is_earned = !rollouts.is_disjoint(&self.earning) || (rollouts.is_empty() && is_step);
             (is_earned && self.has_number_per_response(value)).then_some(value)

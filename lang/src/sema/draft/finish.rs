@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    AxisId, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority, RolloutId, Scope,
-    ValueId,
+    AxisId, Case, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority, RolloutId,
+    Scope, ValueId,
 };
 use crate::sema::Sema;
 use crate::sema::rollouts::roles::prefer_trained;
@@ -260,7 +260,8 @@ pub(crate) fn renumber(kind: &mut NodeKind, on_expr: &impl Fn(&mut ExprRef), on_
             filter.iter_mut().for_each(on_expr);
             columns.iter_mut().for_each(|(_, value)| on_value(value));
         }
-        NodeKind::Generate { prompt, members, with, start, .. } => {
+        NodeKind::Generate { prompt, members, with, start, cases, .. } => {
+            cases.iter_mut().flat_map(Case::operands).for_each(on_expr);
             start.operands().for_each(on_expr);
             with.iter_mut().flat_map(|with| &mut with.args).for_each(on_expr);
             on_expr(prompt);

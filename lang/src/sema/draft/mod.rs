@@ -1,5 +1,6 @@
 //! The graph under construction: how expressions are added to it, and the passes that complete it.
 
+mod chosen_calls;
 mod emit;
 pub(crate) mod finish;
 mod fold;

@@ -51,6 +51,9 @@ impl Sema<'_> {
         }
 
         match (item, builtin) {
+            (Some(Def::Fn { .. } | Def::Reward(_)), _) if self.differs_by_task(callee, env) => {
+                self.by_task(span, |sema| sema.call(span, callee, args, axes, env))
+            }
             (Some(Def::Fn { module, item }), _) => {
                 let val = self.inline(module, item, span, callee, args, env)?;
                 Some(if self.is_task_module(module) && args.is_empty() { self.as_task_value(name, val) } else { val })

@@ -238,7 +238,7 @@ pub(crate) fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
         TextOp::Trim | TextOp::Lower | TextOp::Upper | TextOp::Text => (None, Elem::Text),
         TextOp::Words | TextOp::Chars | TextOp::Tokens => (None, Elem::Int),
         TextOp::Concat | TextOp::CommonPrefix | TextOp::RemovePrefix => (Some("b"), Elem::Text),
-        TextOp::Opening => (None, Elem::Chat),
+        TextOp::Opening | TextOp::Plain => (None, Elem::Chat),
         TextOp::System | TextOp::Reply | TextOp::Options | TextOp::Images => (Some("message"), Elem::Chat),
     }
 }

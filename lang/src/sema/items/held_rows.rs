@@ -16,7 +16,8 @@ const EVAL_SAMPLES: &str = "eval_samples";
 impl Sema<'_> {
     /// Whether the size of an evaluation is the run's `held_rows=`.
     pub(crate) fn is_given_held_rows(&self, size: AxisSize) -> bool {
-        let given = self.graph.params.iter().find(|param| param.name == "held_rows" && param.overridden);
+        let given =
+            self.graph.params.iter().find(|param| param.name == self.param_name("held_rows") && param.overridden);
         let rows = given.filter(|_| self.modules.settings.is_some()).and_then(|param| param.value.number());
         rows.is_some_and(|rows| size == AxisSize::Fixed(rows as usize))
     }
@@ -57,7 +58,7 @@ impl Sema<'_> {
 
     /// Whether an evaluation is the program's alternative for held-out rows with other columns.
     pub(super) fn is_for_other_rows(&self, eval: &ast::Eval) -> bool {
-        let Some(held) = self.graph.data.iter().find(|data| data.name == HELD) else { return false };
+        let Some(held) = self.graph.data.iter().find(|data| data.name == self.qualified(HELD)) else { return false };
         let unfit = self.unfit_evaluations(&|name| held.columns.iter().any(|column| column.name == name));
         unfit.iter().any(|other| other.over.span == eval.over.span)
     }

@@ -14,9 +14,10 @@ impl Sema<'_> {
         })
     }
 
-    /// Applies overrides such as `held=0.1`, which make a dataset that fraction of the training data.
-    pub(super) fn hold_out_shares(&mut self) {
-        for index in 0..self.graph.data.len() {
+    /// Applies overrides such as `held=0.1`, which make a dataset that fraction of the training data, to the datasets from
+    /// index `first` on.
+    pub(crate) fn hold_out_shares(&mut self, first: usize) {
+        for index in first..self.graph.data.len() {
             let given = self.replacement(&self.graph.data[index].name);
             // `10%` is parsed too, so that it gets an error about shares and is not taken for a path.
             if let Some(share) = given.and_then(|given| given.trim_end_matches('%').parse().ok()) {

@@ -12,11 +12,16 @@ impl Sema<'_> {
         self.imports(PROGRAM);
         self.link_lone_task();
         self.params();
+        if self.mixing.is_some() {
+            self.declare_mixture();
+            self.export_task_items();
+        }
+        let first_data = self.graph.data.len();
         for file in self.written_files() {
             self.declare(&file);
             self.export_task_items();
         }
-        self.hold_out_shares();
+        self.hold_out_shares(first_data);
 
         let file = self.modules[PROGRAM].file.clone();
         for item in &file.items {
@@ -50,16 +55,23 @@ impl Sema<'_> {
         }
         // If the main file is itself a task, `task_evaluations` lowers its evaluations.
         if !self.is_task_module(PROGRAM) {
-            self.evaluations(PROGRAM);
+            self.evaluations(PROGRAM, |_| true);
         }
-        self.task_evaluations();
-        self.evaluate_measure();
+        if self.mixing.is_some() {
+            self.evaluate_mixed_tasks();
+            self.review_shared_settings();
+            self.warn_of_unknown_tasks();
+        } else {
+            self.task_evaluations();
+            self.evaluate_measure();
+        }
+        self.skip_unchosen_rewards();
         self.settle_intervals();
         self.note_rewards_in_data();
         self.review_metric_calls();
 
         self.report_unknown_params();
-        self.warn_unused_task_items();
+        self.each_task(Sema::warn_unused_task_items);
 
         // `held=none` or the columns of `held` remove an evaluation, which may be the only use of an item.
         let omits_a_dataset = self.graph.params.iter().any(|param| self.is_left_out(&param.name));
@@ -72,10 +84,11 @@ impl Sema<'_> {
         }
     }
 
-    /// Lowers the evaluations of a text, except those without rows.
-    pub(crate) fn evaluations(&mut self, module: usize) {
+    /// Lowers the evaluations of a text that are `wanted`, except those without rows.
+    pub(crate) fn evaluations(&mut self, module: usize, wanted: impl Fn(&ast::Eval) -> bool) {
         for item in &self.modules[module].file.clone().items {
             if let ItemKind::Eval(eval) = &item.kind
+                && wanted(eval)
                 && !self.is_left_out(&eval.over.text)
                 && !self.lacks_held_rows(&eval.over)
                 && !self.is_for_other_rows(eval)
@@ -86,7 +99,7 @@ impl Sema<'_> {
     }
 
     /// Declares data, states, rewards and models, so that models may refer to each other.
-    fn declare(&mut self, file: &ast::File) {
+    pub(crate) fn declare(&mut self, file: &ast::File) {
         let module = self.modules.module_of(Span::new(file.id, 0, 0));
         let mut items: Vec<&ast::Item> = file.items.iter().collect();
         // Pools and per-row states refer to a dataset that may be written below them, so they are declared last.

@@ -7,6 +7,7 @@ use crate::ast::{self, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{DataId, ModelId, RewardId, StateId};
 use crate::sema::params::settings::SettingsBuiltin;
+use crate::sema::task::mixture::listed_tasks;
 use crate::sema::{PROGRAM, Sema};
 use crate::source::{Source, Span};
 use crate::spelling::nearest;
@@ -143,10 +144,15 @@ impl Sema<'_> {
         // The importer belongs to the task if the task's own imports are still being resolved.
         let is_within_task =
             |task: &&str| self.modules.iter().take(importer + 1).any(|m| m.is_importing && m.name == *task);
-        match self.override_value("task").filter(is_within_task).and_then(|task| task.rsplit_once('/')) {
+        match self.given_tasks().into_iter().find(is_within_task).and_then(|task| task.rsplit_once('/')) {
             Some((folder, _)) if !path.starts_with(['/', '~']) => format!("{folder}/{path}"),
             _ => path.into(),
         }
+    }
+
+    /// The entries of `task=`.
+    fn given_tasks(&self) -> Vec<&str> {
+        self.override_value("task").map(listed_tasks).unwrap_or_default()
     }
 
     /// Loads a module of the standard library, and returns its index.
@@ -195,7 +201,7 @@ impl Sema<'_> {
             self.imported.push(path.into());
         }
         let Some(text) = (self.load)(path) else {
-            let base = if self.override_value("task") == Some(path) { "working directory" } else { "program's folder" };
+            let base = if self.given_tasks().contains(&path) { "working directory" } else { "program's folder" };
             return self.fail(
                 Diagnostic::error(Code::Import, span, format!("no file `{path}`"))
                     .help(format!("the path is relative to the {base}")),

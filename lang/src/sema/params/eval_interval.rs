@@ -12,9 +12,11 @@ const FIXED_INTERVAL: usize = 50;
 impl Sema<'_> {
     /// The value with which expressions read a param.
     pub(crate) fn read_param(&mut self, index: usize) -> Option<Const> {
-        let Param { name, value, span, .. } = self.graph.params.get(index)?;
-        let is_open =
-            name == "eval_every" && *value == Const::Int(0) && is_shipped_library(&self.sources.get(span.file).name);
+        let Param { name, value, span, .. } = self.graph.params.get(index)?.clone();
+        let value = &self.longest_limit(&name).unwrap_or(value);
+        let is_open = self.graph.written_name(&name) == "eval_every"
+            && *value == Const::Int(0)
+            && is_shipped_library(&self.sources.get(span.file).name);
         self.open_interval_reads += usize::from(is_open);
         Some(if is_open { Const::Int(FIXED_INTERVAL as i64) } else { value.clone() })
     }

@@ -27,6 +27,7 @@ impl Sema<'_> {
     /// Reads every `param` of the program, in order; a default may use the params above it.
     pub(crate) fn params(&mut self) {
         self.record_replacements();
+        self.each_mixed_task(Sema::record_replacements);
         if self.modules.settings.is_some() {
             return self.shared_params();
         }
@@ -75,7 +76,7 @@ impl Sema<'_> {
 
         let slice = |s: Span| self.sources.get(s.file).slice(s).to_string();
         self.graph.params.push(Param {
-            name: declared.name.text.clone(),
+            name: self.param_name(&declared.name.text),
             ty: slice(declared.ty.span),
             range: declared.range.as_ref().map(|r| slice(r.span)),
             doc,
@@ -89,14 +90,15 @@ impl Sema<'_> {
 
     /// Records an override that no `param` declares, so that runs store, compare and sweep it like any other.
     pub(crate) fn record_override(&mut self, name: &ast::Name, kind: &str, doc: String) {
-        let is_new = self.graph.params.iter().all(|param| param.name != name.text);
+        let recorded_name = self.param_name(&name.text);
+        let is_new = self.graph.params.iter().all(|param| param.name != recorded_name);
         if !is_new {
             return;
         }
         let Some(value) = self.override_value(&name.text).map(String::from) else { return };
         self.used.insert(UsedItem::Param(self.graph.params.len()));
         self.graph.params.push(Param {
-            name: name.text.clone(),
+            name: recorded_name,
             ty: kind.into(),
             range: None,
             doc,
@@ -125,7 +127,7 @@ impl Sema<'_> {
     }
 
     /// The value of a param: the override `given`, or else the default.
-    fn param(&mut self, declared: &ast::Param, given: Option<&str>) -> Option<Const> {
+    pub(super) fn param(&mut self, declared: &ast::Param, given: Option<&str>) -> Option<Const> {
         let domain = self.domain(&declared.ty)?;
         let range = match &declared.range {
             Some(r) => Some((self.bounds(r)?, r.span)),

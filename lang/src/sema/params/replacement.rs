@@ -67,6 +67,20 @@ impl Sema<'_> {
         sources
     }
 
+    /// The replaceable items of the whole run. In a mixture, those of a task have its name.
+    pub(crate) fn all_replaceable_sources(&mut self) -> Vec<Replaceable> {
+        let mut sources = self.replaceable_sources();
+        sources.retain(|source| self.mixing.is_none() || source.keyword != "data");
+        let of_tasks = self.each_mixed_task(|sema| {
+            let is_own =
+                |source: &Replaceable| Some(source.name.span.file) == sema.task_file() || source.name.text == "score";
+            let mut own = Vec::from_iter(sema.replaceable_sources().into_iter().filter(is_own));
+            own.iter_mut().for_each(|source| source.name.text = sema.qualified(&source.name.text));
+            own
+        });
+        sources.into_iter().chain(of_tasks.into_iter().flatten()).collect()
+    }
+
     /// Records the overrides that name items.
     pub(super) fn record_replacements(&mut self) {
         for Replaceable { name, keyword, .. } in self.replaceable_sources() {
@@ -76,7 +90,7 @@ impl Sema<'_> {
 
     /// The source that the command line gives for an item, if any.
     pub(crate) fn replacement(&self, name: &str) -> Option<&str> {
-        self.graph.params.iter().find(|param| param.name == self.override_name(name))?.source()
+        self.graph.params.iter().find(|param| param.name == self.param_name(self.override_name(name)))?.source()
     }
 
     /// Whether a dataset was given as `none`, which leaves out its evaluations.

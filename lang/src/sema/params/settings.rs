@@ -40,8 +40,8 @@ impl Sema<'_> {
 
     /// Evaluates the params that the program declares or imports, and those that the run gives.
     pub(super) fn shared_params(&mut self) {
-        for file in self.written_files() {
-            self.define_settings(self.modules.module_of(Span::new(file.id, 0, 0)));
+        for module in self.task_modules().into_iter().filter(|module| *module != PROGRAM).chain([PROGRAM]) {
+            self.define_settings(module);
         }
 
         let mut visible =
@@ -51,6 +51,11 @@ impl Sema<'_> {
         for (name, span) in visible {
             self.record_setting(&name, span);
         }
+        self.given_params();
+        self.each_mixed_task(Sema::given_params);
+    }
+
+    fn given_params(&mut self) {
         for given in self.overrides.clone() {
             self.shared_param(&given.name);
         }
@@ -65,12 +70,22 @@ impl Sema<'_> {
 
     /// The index of a shared param, which is evaluated if it is new. `None` if no text declares it.
     pub(super) fn shared_param(&mut self, name: &str) -> Option<usize> {
-        if let Some(known) = self.graph.params.iter().position(|param| param.name == name) {
+        let recorded_name = self.param_name(name);
+        if let Some(known) = self.graph.params.iter().position(|param| param.name == recorded_name) {
             return Some(known);
         }
+        self.in_task(self.owner_of_param(name), |sema| sema.add_shared_param(name, recorded_name))
+    }
 
+    /// The default that the task declares for a shared param, and its place.
+    pub(crate) fn default_of_task(&mut self, name: &str) -> Option<(Span, Const)> {
+        let (declared, _) = self.merged_declaration(name)?;
+        Some((declared.default.as_ref()?.span, self.param(&declared, None)?))
+    }
+
+    fn add_shared_param(&mut self, name: &str, recorded_name: String) -> Option<usize> {
         let (declared, doc) = self.merged_declaration(name)?;
-        if self.pending_settings.iter().any(|pending| pending == name) {
+        if self.pending_settings.contains(&recorded_name) {
             let message = format!(
                 "the default of `{name}` depends on itself: `{}` → `{name}`",
                 self.pending_settings.join("` → `")
@@ -82,7 +97,7 @@ impl Sema<'_> {
         // Hide the calls that are being inlined, so that an error in the default is not blamed on the function that
         // happens to read the setting first.
         let callers = (std::mem::take(&mut self.inlining.stack), std::mem::take(&mut self.inlining.call_sites));
-        self.pending_settings.push(name.into());
+        self.pending_settings.push(recorded_name);
         let index = self.add_param(&declared, doc);
         self.pending_settings.pop();
         (self.inlining.stack, self.inlining.call_sites) = callers;
@@ -95,6 +110,9 @@ impl Sema<'_> {
             && self.is_param("epochs")
         {
             self.graph.params[index].value = Const::Int(0);
+        }
+        if let Some(longest) = self.longest_limit(name).filter(|_| !self.graph.params[index].overridden) {
+            self.graph.params[index].value = longest;
         }
         Some(index)
     }
@@ -140,7 +158,8 @@ impl Sema<'_> {
         let program = self.modules.declaration(PROGRAM, name);
         let library =
             self.modules.declaration(self.modules.settings?, name).filter(|_| !self.hides_sampling_setting(name));
-        let task = self.task.as_ref().and_then(|task| self.modules.declaration(task.module, name));
+        let task = self.task.as_ref().filter(|_| !self.is_between_tasks());
+        let task = task.and_then(|task| self.modules.declaration(task.module, name));
         let is_task_chosen = self.task.as_ref().is_some_and(|task| task.is_chosen);
         let chosen = if is_task_chosen { task } else { None };
 

@@ -85,6 +85,14 @@ impl Sema<'_> {
         let names = Vec::from_iter(params.iter().map(|param| param.name.as_str()));
         let sources = Vec::from_iter(self.replaceable_sources().into_iter().map(|source| source.name.text));
 
+        if let Some((task, setting)) = name.split_once('.')
+            && graph.mixed_tasks().iter().any(|known| known.name == task)
+        {
+            return format!("`{setting}` is neither a setting, nor a param or an item of the task `{task}`");
+        }
+        if name == "mix" && self.task.is_some() {
+            return "it gives the shares of several tasks, as in `task=sums,guess mix=2,1`".into();
+        }
         if name.contains('.') {
             let items = graph.models.iter().map(|model| &*model.name).chain(graph.data.iter().map(|data| &*data.name));
             let items = Vec::from_iter(items.chain(graph.rewards.iter().map(|reward| &*reward.name)));

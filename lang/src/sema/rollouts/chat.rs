@@ -153,7 +153,7 @@ impl Sema<'_> {
 
     /// Converts the value of `chat(…)` to the type `chat`, by applying an empty set of template options. This is needed
     /// because a bare `chat(text)` is lowered to the text itself.
-    pub(super) fn as_messages(&mut self, x: ExprRef, span: Span) -> ExprRef {
+    pub(crate) fn as_messages(&mut self, x: ExprRef, span: Span) -> ExprRef {
         let no_options = self.emit(Op::Text("{}".into()), vec![], Type::scalar(Elem::Text), span);
         self.chat_operation(TextOp::Options, vec![x, no_options], span)
     }

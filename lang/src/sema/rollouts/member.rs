@@ -32,6 +32,9 @@ const MEMBERS: [(&str, Member, Elem); 19] = [
 impl Sema<'_> {
     /// Resolves a member such as `roll.text`, adding it to its node on first use.
     pub(crate) fn member(&mut self, id: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
+        if name == "limit" {
+            return self.response_limit(id, span);
+        }
         let Some(&(_, member, elem)) = MEMBERS.iter().find(|(candidate, ..)| *candidate == name) else {
             let error = Diagnostic::error(Code::UnknownName, span, format!("a rollout has no member `{name}`"));
             if matches!(name, "length" | "lengths" | "len" | "size" | "num_tokens") {
@@ -101,6 +104,21 @@ impl Sema<'_> {
             _ => return Some(self.member_value(id, (member, elem), &format!("{rollout}.{name}"), span)),
         };
         self.fail(Diagnostic::error(Code::UnknownName, span, message).help(help))
+    }
+
+    /// Lowers `roll.limit`, which is a constant unless the tasks of a mixture have different limits.
+    fn response_limit(&mut self, id: RolloutId, span: Span) -> Option<ExprRef> {
+        let cases = self.draft.nodes[self.draft.origins[id.0 as usize].node].kind.cases().to_vec();
+        let longest = self.graph.most(self.graph.rollout(id).tokens)?;
+
+        let mut limit = self.number(cases.last().map_or(longest, |last| last.max_tokens) as f64, true, span);
+        for case in cases.iter().rev() {
+            let own = self.number(case.max_tokens as f64, true, span);
+            if let Some(condition) = case.condition.filter(|_| own != limit) {
+                limit = self.select((condition, span), (own, span), (limit, span), span)?;
+            }
+        }
+        Some(limit)
     }
 
     /// Rewrites a text expression to read `roll.answer`, which omits the reasoning, in place of `roll.text`. For

@@ -1,5 +1,6 @@
 //! Prompts, rollouts, and the calls of models and rewards that read them.
 
+mod cases;
 mod chat;
 mod latest;
 mod member;

@@ -3,9 +3,9 @@
 //! Both are stored in `Graph::rewards`; an environment is an entry that has `turns`. The parameter `env` of the
 //! functions here is the scope of local names, not an environment.
 
-use crate::ast::{Arg, Expr, ExprKind, Name};
+use crate::ast::{Arg, BinaryOp, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Thoughts, Type, With};
+use crate::graph::{Elem, ExprRef, Node, NodeKind, Op, RewardId, Thoughts, Type, With};
 use crate::sema::exprs::args::{label, required};
 use crate::sema::{Def, Env, Sema, UsedItem, Val, describe};
 use crate::source::Span;
@@ -51,6 +51,16 @@ impl Sema<'_> {
         }
 
         let mut operands = self.declared_arguments(id, callee, args, env)?;
+        // The task of a mixture calls its rewards only for its own rows.
+        let is_own_row = self.task_condition(span);
+        if let Some(is_own_row) = is_own_row {
+            let condition = match operands.split_off(self.graph.rewards[id.0 as usize].params.len()).pop() {
+                Some(written) => self.binary(BinaryOp::And, (is_own_row, span), written, span)?,
+                None => is_own_row,
+            };
+            operands.push((self.with_row_per_step(condition), span));
+        }
+
         // A reward that must not see the reasoning gets `roll.answer` in place of `roll.text`. Its worker could not
         // remove the reasoning from the text, since the opening tag may be in the prompt, or be a special token.
         let reward = &self.graph.rewards[id.0 as usize];
@@ -82,9 +92,12 @@ impl Sema<'_> {
         let condition = args.split_off(self.graph.rewards[id.0 as usize].params.len()).pop();
         let ty = Type { elem: self.graph.rewards[id.0 as usize].result, axes };
         let (node_name, at) = name.map_or((&callee.text, span), |n| (&n.text, n.span));
-        let value = self.value(node_name, ty.clone(), at);
+        // A plan names calls, so the name of a task's call must be an identifier.
+        let node_name =
+            if is_own_row.is_some() { self.qualified(node_name).replace('.', "_") } else { node_name.clone() };
+        let value = self.value(&node_name, ty.clone(), at);
         self.draft.nodes.push(Node {
-            name: node_name.clone(),
+            name: node_name,
             scope,
             kind: NodeKind::Reward { reward: id, args, condition, value },
             span,
@@ -105,18 +118,9 @@ impl Sema<'_> {
         }
     }
 
-    /// Lowers `with: shop(goal)`; also returns the joint axes of its arguments and the prompt.
-    pub(crate) fn environment_argument(
-        &mut self,
-        expr: &Expr,
-        prompt: &mut (ExprRef, Span),
-        env: &mut Env,
-    ) -> Option<(With, Vec<AxisId>)> {
-        let help = if matches!(expr.kind, ExprKind::If { .. }) {
-            "a condition cannot choose an environment; give one environment the column, as in `with: game(data_source)`, and choose in its code"
-        } else {
-            "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`"
-        };
+    /// Lowers the `shop(goal)` of `with:`.
+    pub(crate) fn environment_call(&mut self, expr: &Expr, env: &mut Env) -> Option<With> {
+        let help = "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`";
         let message = format!("`with:` takes a call of an environment, and {} is not one", self.quote(expr.span));
         let error = Diagnostic::error(Code::WrongType, expr.span, message).help(help);
         if !matches!(expr.kind, ExprKind::Call { .. } | ExprKind::Bad) {
@@ -134,12 +138,8 @@ impl Sema<'_> {
         };
         self.used.insert(UsedItem::Reward(id.0 as usize));
 
-        let mut operands = self.declared_arguments(id, callee, args, env)?;
-        operands.push(*prompt);
-        let axes = self.join_axes(&mut operands, expr.span)?;
-        self.check_prompt_axes(&axes, expr.span)?;
-        *prompt = operands.pop()?;
-        Some((With { env: id, roles: Default::default(), args: operands.iter().map(|(x, _)| *x).collect() }, axes))
+        let operands = self.declared_arguments(id, callee, args, env)?;
+        Some(With { env: id, roles: Default::default(), args: operands.iter().map(|(x, _)| *x).collect() })
     }
 
     /// The arguments in the order of the declaration, and then a reward's `where:` if the call has one.

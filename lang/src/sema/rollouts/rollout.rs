@@ -6,14 +6,15 @@
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{
-    AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Op, Rollout, RolloutId, Sampling,
-    Stale, Staleness, TextOp,
+    AxisId, AxisSize, Case, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Rollout, RolloutId, Sampling, Stale,
+    Staleness, TextOp,
 };
 use crate::sema::exprs::args::{MAX_GROUP, MAX_ROWS, MAX_TOKENS, label, optional, required};
 use crate::sema::params::options::labelled;
 use crate::sema::{Def, Env, LocalKind, Origin, Prompt, PromptOrigin, Sema, Val, describe};
 use crate::source::Span;
 
+use super::cases::{CallOptions, WrittenCall};
 use super::start::StartArguments;
 
 impl Sema<'_> {
@@ -71,7 +72,9 @@ impl Sema<'_> {
         };
 
         let mut args = args.to_vec();
-        if given_prompt.is_some_and(|(prompt, _)| prompt.is_of_task()) {
+        let is_of_task = given_prompt.is_some_and(|(prompt, _)| prompt.is_of_task());
+        let is_mixed = is_of_task && self.has_mixed_rows();
+        if is_of_task && !is_mixed {
             self.add_task_sampling(&mut args);
         }
         let matched = self.arguments(callee, &args, &slots)?;
@@ -91,50 +94,19 @@ impl Sema<'_> {
             }
         };
 
-        let sampling = self.sampling(option, env)?;
-        let Sampling { temperature, min_tokens, .. } = sampling;
-        let stale = match option("stale") {
-            Some(expr) => self.stale(expr, env)?,
-            None => Stale::Plain(0),
-        };
-        let engine = match option("engine") {
-            Some(expr) => Some(Box::new(self.engine(expr, env)?)),
-            None => None,
-        };
-
-        if temperature > 2.0 && engine.as_ref().is_some_and(|engine| engine.kind == EngineKind::Vllm) {
-            let message = format!("vLLM takes temperatures up to 2, and this is {temperature}");
-            let error = Diagnostic::error(Code::BadOption, option("temperature")?.span, message);
-            return self.fail(error.help("lower it, or sample with `sglang(…)` or without `engine:`"));
-        }
-        if sampling.replay_routing && engine.is_some() {
-            let error = Diagnostic::error(
-                Code::BadOption,
-                option("replay_routing")?.span,
-                "the routing of an engine cannot be replayed",
-            );
-            return self.fail(error.help("sample without `engine:`, or leave out `replay_routing:`"));
-        }
-
         let mut prompt_operand = (prompt, option("prompt").map_or(span, |expr| expr.span));
-        let (mut with, mut prompt_axes) = match option("with") {
-            Some(_) if !chat => {
-                let error = Diagnostic::error(
-                    Code::WrongType,
-                    prompt_operand.1,
-                    "an environment needs a chat prompt, but this prompt is plain text",
-                );
-                return self.fail(error.help("wrap it in `chat(…)`"));
-            }
-            Some(expr) => self
-                .environment_argument(expr, &mut prompt_operand, env)
-                .map(|(with, prompt_axes)| (Some(with), prompt_axes))?,
-            None => (None, self.ty(prompt).axes.clone()),
-        };
+        let written =
+            WrittenCall { callee, args: &args, slots: &slots, binders: axes, prompt: (chat, prompt_operand.1) };
+        let CallOptions { mut cases, stale, engine } =
+            if is_mixed { self.options_of_each_task(written, env) } else { self.call_options(written, env) }?;
+        let mut prompt_axes =
+            self.join_cases(&mut cases, &mut prompt_operand, option("with").map_or(span, |expr| expr.span))?;
         let mut prompt = prompt_operand.0;
-        self.assign_roles(roles, with.as_mut(), &sampling, option("model")?.span)?;
+        for case in &mut cases {
+            self.assign_roles(roles.clone(), case.with.as_mut(), &case.sampling, option("model")?.span)?;
+        }
         if let Some(expr) = option("prefix")
-            && with.is_some()
+            && cases.iter().any(|case| case.with.is_some())
         {
             let error = Diagnostic::error(Code::BadOption, expr.span, "an episode cannot have a `prefix:`");
             return self.fail(error.help("put the text into the prompt, or leave out `with:`"));
@@ -146,7 +118,7 @@ impl Sema<'_> {
             env,
         )?;
         if !start.is_plain() {
-            let other_operands = with.iter_mut().flat_map(|with| &mut with.args).chain([&mut prompt]).collect();
+            let other_operands = cases.iter_mut().flat_map(Case::operands).chain([&mut prompt]).collect();
             let joint_axes = self.join_start(&mut start, other_operands, span)?;
             // `where:`, `prefix:` and `keep:` may vary along the group axis, which does not make it an axis of the prompts.
             prompt_axes =
@@ -154,9 +126,18 @@ impl Sema<'_> {
         }
 
         let (rollout, max_tokens) = self.rollout(name, callee, axes, group, env, &prompt_axes)?;
+        cases.iter_mut().for_each(|case| case.max_tokens = case.max_tokens.min(max_tokens));
+        let mut limits = cases.iter().map(|case| (case.sampling.min_tokens, case.max_tokens));
+        let impossible_limits = limits.find(|(min_tokens, max_tokens)| min_tokens > max_tokens);
+        let sampling = cases.first()?.sampling.clone();
+        let with = self.main_environment(&cases);
+        if cases.len() == 1 {
+            cases.clear();
+        }
+
         self.draft.origins.push(Origin {
             node: self.draft.nodes.len(),
-            temperature: Some(temperature),
+            temperature: Some(sampling.temperature),
             truncation: sampling.scored_truncation(),
         });
         self.draft.nodes.push(Node {
@@ -171,13 +152,14 @@ impl Sema<'_> {
                 with,
                 engine,
                 start,
+                cases,
                 rollout,
                 members: vec![],
             },
             span,
         });
 
-        if min_tokens > max_tokens {
+        if let Some((min_tokens, max_tokens)) = impossible_limits {
             let at = option("min_tokens").map_or(span, |expr| expr.span);
             return self.fail(Diagnostic::error(
                 Code::BadOption,
@@ -189,7 +171,11 @@ impl Sema<'_> {
     }
 
     /// Lowers the sampling options of `generate`, which `option` looks up by name.
-    fn sampling<'e>(&mut self, option: impl Fn(&str) -> Option<&'e Expr>, env: &mut Env) -> Option<Sampling> {
+    pub(super) fn sampling<'e>(
+        &mut self,
+        option: impl Fn(&str) -> Option<&'e Expr>,
+        env: &mut Env,
+    ) -> Option<Sampling> {
         Some(Sampling {
             temperature: match option("temperature") {
                 Some(expr) => self.real(expr, env, "temperature", (0.0, 100.0))?,
@@ -230,10 +216,13 @@ impl Sema<'_> {
         })
     }
 
-    /// Whether `with:` calls an agent; `None` if its callee is not declared.
+    /// Whether `with:` calls only agents; `None` if a callee is not declared.
     pub(super) fn is_agent(&self, with: &Expr) -> Option<bool> {
-        let ExprKind::Call { callee, .. } = &with.kind else {
-            return None;
+        let callee = match &with.kind {
+            ExprKind::Call { callee, .. } => callee,
+            ExprKind::Paren(inner) => return self.is_agent(inner),
+            ExprKind::If { then, otherwise, .. } => return Some(self.is_agent(then)? && self.is_agent(otherwise)?),
+            _ => return None,
         };
         let Def::Reward(env) = self.modules.item(&callee.text, self.modules.module_of(callee.span))? else {
             return None;
@@ -242,7 +231,7 @@ impl Sema<'_> {
     }
 
     /// `stale: 1` or `stale: 0..3`.
-    fn stale(&mut self, expr: &Expr, env: &mut Env) -> Option<Stale> {
+    pub(super) fn stale(&mut self, expr: &Expr, env: &mut Env) -> Option<Stale> {
         match &expr.kind {
             ExprKind::Range { lo: Some(lo), hi: Some(hi) } => {
                 let newest = self.integer(lo, env, "stale", (0, Staleness::MAX))?;

@@ -134,7 +134,8 @@ impl Sema<'_> {
 
     /// The datasets whose columns are in scope in the body. A pool's columns must be qualified.
     pub(crate) fn datasets(&self) -> impl Iterator<Item = &Data> {
-        self.batches().iter().map(|batch| &self.graph.data[batch.data.0 as usize]).filter(|data| data.pool.is_none())
+        let ids = self.batches().iter().map(|batch| self.own_rows(batch.data));
+        ids.map(|id| &self.graph.data[id.0 as usize]).filter(|data| data.pool.is_none())
     }
 
     /// Whether an axis is the row axis of a dataset, or a subset of it.
@@ -178,14 +179,19 @@ impl Sema<'_> {
             return None;
         };
         match self.modules.item(name, env.module)? {
-            Def::Data(data) if env.columns => self.batch_of(data),
+            Def::Data(data) if env.columns => {
+                self.batches().iter().copied().find(|batch| [batch.data, self.own_rows(batch.data)].contains(&data))
+            }
             _ => None,
         }
     }
 
     /// Resolves a qualified column such as `maths.question`.
     pub(crate) fn member_column(&mut self, batch: Batch, name: &Name, env: &mut Env) -> Option<Val> {
-        let data = &self.graph.data[batch.data.0 as usize];
+        if self.is_mixture(batch.data) && self.is_between_tasks() {
+            return self.by_task(name.span, |sema| sema.member_column(batch, name, env));
+        }
+        let data = &self.graph.data[self.own_rows(batch.data).0 as usize];
         if let Some(index) = data.columns.iter().position(|c| c.name == name.text) {
             let declared = data.columns[index].span;
             let is_of_task = Some(data.span.file) == self.task_file();
@@ -210,8 +216,9 @@ impl Sema<'_> {
         name: &str,
         axes: &[AxisId],
     ) -> Option<ExprRef> {
+        let name = &if self.is_mixture(data) { self.qualified(name) } else { name.into() };
         let columns = &self.graph.data.get(data.0 as usize)?.columns;
-        let index = columns.iter().position(|c| c.name == name)?;
+        let index = columns.iter().position(|c| c.name == *name)?;
         if let Some(known) = self.draft.columns.get(&(load, index)) {
             return Some(*known);
         }

@@ -287,6 +287,7 @@ impl Sema<'_> {
     }
 
     fn metric(&mut self, name: &Name, value: &Expr, env: &mut Env, metrics: &mut Vec<Metric>) {
+        let name = &Name { text: self.qualified(&name.text), span: name.span };
         let is_eval = matches!(self.body.as_ref().map(|b| b.scope), Some(Scope::Eval(_)));
         let first = self.effects.logged.iter().find(|(in_eval, logged, _)| *in_eval == is_eval && *logged == name.text);
         if let Some((_, _, first)) = first {
@@ -437,7 +438,7 @@ impl Sema<'_> {
                     (Some(Def::Score), _) if axes.is_empty() => {
                         self.task_score(inner.span, callee, args, env, Some(name))?
                     }
-                    (Some(Def::Reward(reward)), _) => {
+                    (Some(Def::Reward(reward)), _) if !self.differs_by_task(callee, env) => {
                         return self.add_reward_node(reward, inner.span, callee, args, env, Some(name)).map(Val::Expr);
                     }
                     _ => self.val(value, env)?,

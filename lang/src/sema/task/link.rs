@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use crate::ast::{self, ExprKind, Item, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic, Label, Level};
-use crate::graph::Builtin;
+use crate::graph::{Builtin, DATA_SOURCE};
 use crate::ide::Names;
 use crate::sema::params::options::labelled;
 use crate::sema::params::replacement::replaceable;
@@ -15,6 +15,7 @@ use crate::sema::{Def, PROGRAM, Sema};
 use crate::source::Span;
 use crate::spelling::nearest;
 
+use super::mixture::listed_tasks;
 use super::{HELD, Task};
 
 /// The function names that have a special meaning in a task.
@@ -35,7 +36,8 @@ impl Sema<'_> {
         self.task_failed_to_load |= !is_linked;
         for name in &import.names {
             // Datasets and rewards are not lowered yet. They stay `Def::FromTask` until `export_task_items`.
-            let def = if is_linked { self.task_export(name) } else { None };
+            let defs = if is_linked { self.each_task(|sema| sema.task_export(name)) } else { vec![] };
+            let def = defs.into_iter().reduce(|first, other| other.and(first)).flatten();
             self.define(PROGRAM, name, def.unwrap_or(Def::Poison));
         }
     }
@@ -60,6 +62,9 @@ impl Sema<'_> {
 
     /// Replaces the program's `Def::FromTask` placeholders by the task's datasets and rewards, once those are declared.
     pub(crate) fn export_task_items(&mut self) {
+        if self.mixing.is_some() {
+            return self.export_mixture().unwrap_or_default();
+        }
         let Some(task) = self.task.as_ref().filter(|task| task.module != PROGRAM) else { return };
         let items = self.modules[task.module].names.clone();
 
@@ -75,7 +80,7 @@ impl Sema<'_> {
 
     /// Adds a label on the chosen task to the errors from index `first` on: the program may be correct with its default task.
     pub(crate) fn blame_chosen_task(&mut self, first: usize) {
-        let Some(task) = self.task.as_ref().filter(|task| task.is_chosen) else { return };
+        let Some(task) = self.task.as_ref().filter(|task| task.is_chosen && !self.is_between_tasks()) else { return };
         let span = task.rows.name.span;
         let errors = self.diagnostics.iter_mut().skip(first).filter(|diagnostic| diagnostic.level == Level::Error);
         for error in errors.filter(|error| error.labels.iter().all(|label| label.span.file != span.file)) {
@@ -92,9 +97,11 @@ impl Sema<'_> {
         task.and_then(|task| task.imported_rows.as_deref()).filter(is_given).unwrap_or(name)
     }
 
-    /// Whether an evaluation of the program is over held-out rows that its task does not have.
+    /// Whether an evaluation of the program is over held-out rows that its task does not have, or that each task of a mixture has
+    /// for itself.
     pub(crate) fn lacks_held_rows(&self, over: &Name) -> bool {
-        over.text == HELD && matches!(self.modules.item(HELD, self.modules.module_of(over.span)), Some(Def::FromTask))
+        (over.text == HELD || self.is_between_tasks())
+            && matches!(self.modules.item(&over.text, self.modules.module_of(over.span)), Some(Def::FromTask))
     }
 
     /// Where the task defines a function, a reward or a column.
@@ -169,7 +176,11 @@ impl Sema<'_> {
             self.record_override(&Name { text: "task".into(), span }, "task", "The task.".into());
         }
 
-        let module = if is_file(name) { self.load_file(name, span) } else { self.shipped_task(name, span) }?;
+        if let entries @ [_, _, ..] = &given.as_deref().map(listed_tasks).unwrap_or_default()[..] {
+            return self.link_mixture(entries, imported_rows, span);
+        }
+
+        let module = self.load_task(name, span)?;
         self.task = Some(Task { is_chosen: name != default_task, imported_rows, ..self.task_of(module, span)? });
         self.check_task_items(module);
         Some(())
@@ -185,7 +196,11 @@ impl Sema<'_> {
         self.refuse_override("task", Diagnostic::warning(Code::MisplacedArgument, param.name.span, message).help(help))
     }
 
-    fn shipped_task(&mut self, name: &str, span: Span) -> Option<usize> {
+    /// Loads a task's file or a shipped task, and returns the module's index.
+    pub(super) fn load_task(&mut self, name: &str, span: Span) -> Option<usize> {
+        if is_file(name) {
+            return self.load_file(name, span);
+        }
         if let Some(module) = self.load_declarations(&format!("task.{name}")) {
             return Some(module);
         }
@@ -198,7 +213,7 @@ impl Sema<'_> {
     }
 
     /// Builds the task of a module, and adds a `held` dataset to it if the run asks for one.
-    fn task_of(&mut self, module: usize, imported_at: Span) -> Option<Task> {
+    pub(super) fn task_of(&mut self, module: usize, imported_at: Span) -> Option<Task> {
         let Some(rows) = self.first_data(module).cloned() else {
             let message = format!("`{}` is not a task: it has no rows", self.modules[module].name);
             let help = "declare them, as in `data prompts = csv(\"mine.csv\") { prompt: chat }`";
@@ -228,10 +243,11 @@ impl Sema<'_> {
             added_columns: vec![],
             scoring: Default::default(),
             is_measured: false,
+            has_plain_prompt: false,
         })
     }
 
-    fn check_task_items(&mut self, module: usize) {
+    pub(super) fn check_task_items(&mut self, module: usize) {
         let program = self.modules[PROGRAM].file.clone();
         for item in &self.modules[module].file.clone().items {
             if matches!(item.kind, ItemKind::Model(_) | ItemKind::State(_) | ItemKind::Place(_)) {
@@ -258,8 +274,10 @@ impl Sema<'_> {
         if self.modules.declaration(task.module, &name.text).is_some() {
             return Some(Def::Setting);
         }
-        // An agent needs no prompt, a run may give the score, and held-out rows are optional.
-        let is_optional = ["prompt", "score", HELD].contains(&&*name.text);
+        // An agent needs no prompt, a run may give the score, and held-out rows are optional. In a mixture, the source of a row
+        // is its task unless it has another.
+        let is_optional =
+            ["prompt", "score", HELD].contains(&&*name.text) || (name.text == DATA_SOURCE && self.mixing.is_some());
         if is_optional || task.imported_rows.as_ref() == Some(&name.text) || self.task_definition(&name.text).is_some()
         {
             return Some(Def::FromTask);

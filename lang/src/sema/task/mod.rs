@@ -5,6 +5,7 @@
 mod kl_penalty;
 mod link;
 pub(crate) mod measure;
+pub(crate) mod mixture;
 mod prompt;
 mod score;
 mod score_group;
@@ -15,7 +16,7 @@ mod unused;
 use std::rc::Rc;
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, ItemKind, Name};
-use crate::graph::{Const, DataId, ModelId, ModelKind};
+use crate::graph::{Const, DATA_SOURCE, DataId, ModelId, ModelKind};
 use crate::source::{FileId, Span, is_shipped_library};
 
 use super::{Def, Env, LocalKind, PROGRAM, Prompt, Sema, Val};
@@ -24,6 +25,7 @@ use super::{Def, Env, LocalKind, PROGRAM, Prompt, Sema, Val};
 pub(crate) const HELD: &str = "held";
 
 /// The task of the program that is being lowered.
+#[derive(Clone)]
 pub(crate) struct Task {
     /// The index of the task's module. It is module 0 if a task is checked on its own.
     pub module: usize,
@@ -40,6 +42,8 @@ pub(crate) struct Task {
     pub scoring: score::Scoring,
     /// Whether an evaluation has taken `measure=`.
     pub is_measured: bool,
+    /// Whether its prompt is continued as plain text. In a mixture, the type of the joined prompt no longer says so.
+    pub has_plain_prompt: bool,
 }
 
 /// The evaluations of `std.task`, in their order there.
@@ -58,17 +62,22 @@ impl Sema<'_> {
         self.task.as_ref().is_some_and(|task| [task.module, task.defaults].contains(&module))
     }
 
-    /// The texts whose items are lowered: the task's, then the program's.
+    /// The texts whose items are lowered: the task's, then the program's. In a mixture, only the current task counts.
     pub(crate) fn written_files(&self) -> Vec<Rc<ast::File>> {
-        let task = self.task.as_ref().map(|task| task.module).filter(|module| *module != PROGRAM);
+        let task = self.task.as_ref().map(|task| task.module);
+        let task = task.filter(|module| *module != PROGRAM && !self.is_between_tasks());
         task.into_iter().chain([PROGRAM]).map(|module| self.modules[module].file.clone()).collect()
     }
 
     /// Whether a dataset's columns are in scope at a span. A program must import its task's columns, so that they cannot
     /// shadow its own names.
     pub(crate) fn sees_columns(&self, at: Span, data: DataId) -> bool {
-        let is_task = |file: FileId| Some(file) == self.task_file();
-        is_task(self.graph.data[data.0 as usize].span.file) == is_task(at.file)
+        self.is_of_task(data) == (Some(at.file) == self.task_file())
+    }
+
+    /// Whether the task declares a dataset, or it joins the rows of several.
+    pub(crate) fn is_of_task(&self, data: DataId) -> bool {
+        self.is_mixture(data) || Some(self.graph.data[data.0 as usize].span.file) == self.task_file()
     }
 
     /// Whether a declared column is one that the task got because the program imports it.
@@ -80,11 +89,23 @@ impl Sema<'_> {
 
     /// The value of a name that the program imports from its task: a function without arguments, or else a column.
     pub(crate) fn task_value(&mut self, name: &str, span: Span) -> Option<Val> {
+        self.by_task(span, |sema| {
+            let value = sema.own_value(name, span)?;
+            if let (Val::Prompt(prompt), "prompt") = (&value, name) {
+                sema.task.as_mut()?.has_plain_prompt = !prompt.is_chat;
+            }
+            Some(value)
+        })
+    }
+
+    /// [`Sema::task_value`] in one task.
+    fn own_value(&mut self, name: &str, span: Span) -> Option<Val> {
         let task = self.task.as_ref()?;
         let declared = task.rows.name.span;
         let is_added = task.added_columns.iter().any(|added| added == name);
         let callee = Name { text: name.into(), span };
-        let has_agent = self.graph.rewards.iter().any(|env| env.options.agent.is_some());
+        let mut agents = self.graph.rewards.iter().filter(|env| env.options.agent.is_some());
+        let has_agent = agents.any(|agent| self.mixing.is_none() || agent.span.file == declared.file);
 
         let val = match self.modules.function_of(task.module, name) {
             Some(function) => self.inline_with(function, &callee, &[])?,
@@ -92,7 +113,11 @@ impl Sema<'_> {
             None => Val::Expr(match self.column(name, declared) {
                 Some(column) => column,
                 // An agent writes its own prompts, so this one only carries the sampling options.
-                None if name == "prompt" && has_agent => self.constant(&Const::Text(String::new()), span),
+                None if name == "prompt" && has_agent => {
+                    let empty = self.constant(&Const::Text(String::new()), span);
+                    if self.mixing.is_some() { self.as_messages(empty, span) } else { empty }
+                }
+                None if name == DATA_SOURCE && self.mixing.is_some() => self.task_of_rows(span)?,
                 None => return self.missing_from_task(&callee),
             }),
         };
@@ -117,7 +142,7 @@ impl Sema<'_> {
         for module in [module, defaults] {
             self.modules[module].names.entry("policy".into()).or_insert((Def::Model(policy), span));
         }
-        self.evaluations(module);
+        self.evaluations(module, |_| true);
 
         // A shipped task's evaluation of its example rows does not stand in for one of the user's held-out rows.
         let example_file = self.task_file().filter(|_| is_shipped_library(&self.modules[module].name));

@@ -30,7 +30,7 @@ impl Sema<'_> {
     pub(crate) fn is_imported_prompt(&self, name: &str, env: &Env) -> bool {
         is_prompt_name(name)
             && matches!(self.modules.item(name, env.module), Some(Def::FromTask))
-            && self.datasets().any(|data| Some(data.span.file) == self.task_file())
+            && self.batches().iter().any(|batch| self.is_of_task(batch.data) && self.graph.pool(batch.data).is_none())
     }
 
     /// The value of an unqualified column.
@@ -54,6 +54,10 @@ impl Sema<'_> {
             let val = self.task_value("prompt", span)?;
             prompt = self.require_prompt(val, span)?;
         }
+        if prompt.is_of_task() && self.has_mixed_rows() {
+            return self.input_of_each_task(prompt, span);
+        }
+
         let mut content = prompt.content;
         let is_chat = prompt.is_chat || self.elem(content) == Elem::Chat;
         if prompt.is_of_task() && !is_chat {
@@ -72,6 +76,17 @@ impl Sema<'_> {
             content = self.with_thinking(content, span)?;
         }
         Some((content, true))
+    }
+
+    /// [`Sema::model_input`] in a mixture, where each row gets the settings of its task.
+    fn input_of_each_task(&mut self, prompt: Prompt, span: Span) -> Option<(ExprRef, bool)> {
+        let joined = self.by_task(span, |sema| {
+            let is_wrapped_text = sema.task.as_ref()?.has_plain_prompt && sema.elem(prompt.content) == Elem::Chat;
+            let own = Prompt { is_chat: prompt.is_chat && !is_wrapped_text, ..prompt };
+            let (content, is_chat) = sema.model_input(own, span)?;
+            Some(Val::Prompt(Prompt { content, is_chat, ..prompt }))
+        })?;
+        self.require_prompt(joined, span).map(|joined| (joined.content, joined.is_chat))
     }
 
     /// Applies the setting `thinking`.
@@ -127,10 +142,14 @@ impl Sema<'_> {
     /// Combines the `where` that is `written` on the `step` line with the conditions of the settings `prompt_limit` and
     /// `skip_long`. These apply only to the task's datasets. Returns `None` if there is no condition.
     pub(crate) fn with_task_filter(&mut self, written: Option<ExprRef>, batch: Batch, span: Span) -> Option<ExprRef> {
-        if Some(self.graph.data[batch.data.0 as usize].span.file) != self.task_file() {
+        if !self.is_of_task(batch.data) {
             return written;
         }
-        let conditions = [written, self.prompt_length_filter(span), self.response_length_filter(span)];
+        let conditions = [
+            written,
+            self.filter_of_each_task(span, Sema::prompt_length_filter),
+            self.filter_of_each_task(span, Sema::response_length_filter),
+        ];
         let mut conditions = conditions.into_iter().flatten();
         let first = conditions.next()?;
         let filter = conditions
@@ -142,6 +161,16 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(Code::TaskMismatch, span, message).help("leave out `prompt_limit=`"));
         }
         Some(filter)
+    }
+
+    /// A row condition of the task; `None` if that is off. In a mixture, a task that has it off keeps all its rows.
+    fn filter_of_each_task(&mut self, span: Span, filter: fn(&mut Self, Span) -> Option<ExprRef>) -> Option<ExprRef> {
+        if !self.has_mixed_rows() {
+            return filter(self, span);
+        }
+        let keeps_all = self.constant(&Const::Bool(true), span);
+        let filters = self.for_each_task(span, |sema| Some(filter(sema, span).unwrap_or(keeps_all)))?;
+        self.choose(&filters, span).filter(|joined| *joined != keeps_all)
     }
 
     /// The row condition of `prompt_limit`; `None` if that is off.

@@ -19,7 +19,7 @@ use super::score_group::GroupOfOne;
 use super::score_list::ScoreEntry;
 
 /// The state of a task's `score`.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Scoring {
     /// The terms of the sum. They are declared at the first call, so a program that never calls `score` loads no reward.
     /// Empty after an error.
@@ -102,15 +102,40 @@ impl Sema<'_> {
             None => None,
         };
 
-        self.task.as_mut()?.scoring.continued = continued;
-        let total = self.weighted_sum(rollout, &Name { text: "score".into(), span }, bound);
-        self.task.as_mut()?.scoring.continued = None;
+        let own_score = |sema: &mut Self| {
+            sema.task.as_mut()?.scoring.continued = continued;
+            let total = sema.weighted_sum(rollout, &Name { text: "score".into(), span }, bound);
+            sema.task.as_mut()?.scoring.continued = None;
+            total
+        };
+        let expr = if self.has_mixed_rows() { self.score_of_each_task(span, own_score) } else { own_score(self) }?;
 
         // Only here is it known that this expression is the task's score. `record_rewards` completes the entry.
-        let expr = total?;
         let score = RolloutReward { rollout, expr, origin: RewardOrigin::Score, is_trained_on: false, metrics: vec![] };
         self.graph.reward_record.rollouts.push(score);
         Some(Val::Expr(expr))
+    }
+
+    /// The score in a mixture. It has as many parts as the longest sum, and a task's parts beyond its own are 0.
+    fn score_of_each_task(&mut self, span: Span, own_score: impl Fn(&mut Self) -> Option<ExprRef>) -> Option<ExprRef> {
+        let scores = self.for_each_task(span, |sema| {
+            let total = own_score(sema)?;
+            let scoring = &mut sema.task.as_mut()?.scoring;
+            Some((total, scoring.parts.get(&total)?.clone(), std::mem::take(&mut scoring.metrics)))
+        })?;
+        let total = self.choose(&Vec::from_iter(scores.iter().map(|(task, (total, ..))| (*task, *total))), span)?;
+
+        let zero = self.number(0.0, true, span);
+        let mut parts = vec![];
+        for position in 0..scores.iter().map(|(_, (_, parts, _))| parts.len()).max()? {
+            let of_tasks = scores.iter().map(|(task, (_, parts, _))| (*task, *parts.get(position).unwrap_or(&zero)));
+            parts.push(self.choose(&Vec::from_iter(of_tasks), span)?);
+        }
+
+        let scoring = &mut self.task.as_mut()?.scoring;
+        scoring.parts.insert(total, parts);
+        scoring.metrics.extend(scores.into_iter().flat_map(|(_, (.., metrics))| metrics));
+        Some(total)
     }
 
     /// Resolves a member of a rollout. Inside `score(more, before: text)`, both `more.text` and `more.answer` give
@@ -236,7 +261,12 @@ impl Sema<'_> {
                 sema.name_reward_call(&value, &node.text);
                 Some(value)
             })?,
-            Scorer::Environment if self.has_environment(rollout) => Val::Expr(self.member(rollout, "reward", span)?),
+            // In a mixture, the rollout may have its environment from another task.
+            Scorer::Environment
+                if self.has_environment(rollout) && (self.mixing.is_none() || self.has_own_reward()) =>
+            {
+                Val::Expr(self.member(rollout, "reward", span)?)
+            }
             Scorer::Environment => return self.missing_from_task(call),
             Scorer::Reward(reward) => {
                 let values = self.reward_arguments(reward, rollout, span)?;
@@ -291,13 +321,32 @@ impl Sema<'_> {
     /// Logs the mean of a value, unless a metric has that name.
     pub(super) fn log_mean(&mut self, name: String, value: ExprRef, span: Span) -> Option<()> {
         let is_evaluation = self.body.as_ref()?.scope != Scope::Step;
+        let name = self.qualified(&name);
         if self.effects.logged.iter().all(|(_, logged, _)| *logged != name) {
-            let mean = Op::Reduce { op: Reduce::Mean, axes: self.ty(value).axes.clone(), biased: false };
-            let expr = self.emit(mean, vec![value], Type::scalar(Elem::Float), span);
+            let expr = self.mean_over_task(value, span)?;
             self.effects.logged.push((is_evaluation, name.clone(), span));
             self.task.as_mut()?.scoring.metrics.push(Metric { name, expr, span });
         }
         Some(())
+    }
+
+    /// The mean of a value over the rows of the current task, which is none in a batch without any.
+    fn mean_over_task(&mut self, value: ExprRef, span: Span) -> Option<ExprRef> {
+        let mean = |sema: &mut Self, x: ExprRef| {
+            let op = Op::Reduce { op: Reduce::Mean, axes: sema.ty(x).axes.clone(), biased: false };
+            sema.emit(op, vec![x], Type::scalar(Elem::Float), span)
+        };
+        let Some(is_own) = self.task_condition(span) else { return Some(mean(self, value)) };
+
+        // Like the mean of the values, that of the weights leaves out the unscored responses.
+        let [zero, one] = [0.0, 1.0].map(|number| (self.number(number, true, span), span));
+        let is_scored = self.binary(BinaryOp::Eq, (value, span), (value, span), span)?;
+        let weight = self.select((is_scored, span), one, (value, span), span)?;
+        let [total, share] = [value, weight].map(|x| {
+            let own = self.select((is_own, span), (x, span), zero, span)?;
+            Some((mean(self, own), span))
+        });
+        self.binary(BinaryOp::Div, total?, share?, span)
     }
 
     fn declare_terms(&mut self, span: Span) -> Option<Vec<Term>> {
@@ -367,7 +416,9 @@ impl Sema<'_> {
         let (declared, source) = match entry {
             ScoreEntry::Model(checkpoint) => {
                 let kind = ModelKind::Scalar { checkpoint: checkpoint.clone(), per: Per::Response, span: name.span };
-                return Some(Scorer::Model(self.add_model(name, kind)));
+                // The tasks of a mixture share a reward model.
+                let same = self.graph.models.iter().position(|model| self.mixing.is_some() && model.kind == kind);
+                return Some(Scorer::Model(same.map_or_else(|| self.add_model(name, kind), |at| ModelId(at as u32))));
             }
             ScoreEntry::Task if task_reward.is_none() => {
                 return Some(self.modules.function_of(module, "score").map_or(Scorer::Environment, Scorer::Function));

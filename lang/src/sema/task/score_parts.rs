@@ -41,16 +41,20 @@ impl Sema<'_> {
     pub(crate) fn reward_weights(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
         let [axis_arg] = self.fixed_arguments(callee, args, &[required("axis")])?;
         let axes = self.axes_argument(axis_arg?, env, None, "taken along")?;
-        let (axis, weights) = match (&axes[..], &self.task) {
-            ([(axis, _)], Some(task)) if task.scoring.reward_axes.contains(axis) => (*axis, task.scoring.weights()),
+        let axis = match (&axes[..], &self.task) {
+            ([(axis, _)], Some(task)) if task.scoring.reward_axes.contains(axis) => *axis,
             _ => {
                 let error = Diagnostic::error(Code::WrongKindOfAxis, axis_arg?.span, "this is not an axis of rewards");
                 return self.fail(error.help("`reward_parts(r)[R]` introduces one"));
             }
         };
 
-        let weights = Vec::from_iter(weights.into_iter().map(|weight| self.number(weight, false, span)));
-        self.stack(&weights, axis, span).map(Val::Expr)
+        self.by_task(span, |sema| {
+            let mut weights = sema.task.as_ref()?.scoring.weights();
+            weights.resize(sema.graph.most(axis)?, 0.0);
+            let weights = Vec::from_iter(weights.into_iter().map(|weight| sema.number(weight, false, span)));
+            sema.stack(&weights, axis, span).map(Val::Expr)
+        })
     }
 
     /// Lowers `at_turns(s, T)`. For `s = c * roll.reward + rest`, that is `c * roll.turn_reward + at_last(rest, T)`.
@@ -59,7 +63,11 @@ impl Sema<'_> {
         let (score, at) = self.operand(score_arg, env)?;
         self.check_number(&callee.text, score, at)?;
         let tokens = self.sequence_axis(axis_arg?, env, None, &callee.text)?;
+        self.by_task(span, |sema| sema.score_by_turns((score, at), tokens, span))
+    }
 
+    /// [`Sema::at_turns`] for the rows of one task.
+    fn score_by_turns(&mut self, (score, at): (ExprRef, Span), tokens: AxisId, span: Span) -> Option<Val> {
         let rollouts = (0..self.graph.rollouts.len() as u32).map(RolloutId);
         let mut episodes = rollouts.filter(|id| self.graph.rollout(*id).tokens == tokens && self.has_environment(*id));
         let Some((rollout, weight)) = episodes.find_map(|id| Some((id, self.weight_of_reward(score, id)?))) else {
@@ -130,7 +138,7 @@ impl Sema<'_> {
                     Vec::from_iter(Some(a).zip(constant(b)).or(Some(b).zip(constant(a))))
                 }
                 (Op::Binary(Binary::Div), &[a, b]) => Vec::from_iter(Some(a).zip(constant(b).map(f64::recip))),
-                _ => Vec::from_iter(self.bound_expression(id).zip(Some(1.0))),
+                _ => Vec::from_iter(self.bound_expression(id).or_else(|| self.branch_of_task(id)).zip(Some(1.0))),
             };
             if summands.is_empty() {
                 expr.args.iter().for_each(|operand| _ = factors.entry(*operand).or_default());

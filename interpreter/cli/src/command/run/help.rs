@@ -58,11 +58,11 @@ fn sources(compiled: &Compiled) -> String {
     let mut lines = String::from_iter(compiled.replaceable.iter().map(line));
 
     let has_own_task_param = compiled.params.iter().any(|param| param.name == "task" && param.ty != "task");
-    if let Some(task) = compiled.task
-        && !has_own_task_param
-    {
-        let name = compiled.sources.get(task).name.trim_start_matches("task.");
+    if compiled.task.is_some() && !has_own_task_param {
+        let names = compiled.tasks.iter().map(|task| compiled.sources.get(*task).name.trim_start_matches("task."));
+        let name = Vec::from_iter(names).join(",");
         lines += &format!("  task=NAME|FILE  all of these at once; now `{name}`, and `rlhf new` lists the others\n");
+        lines += "  task=A,B mix=2,1  several tasks in these shares; `A.limit=64` applies to one of them\n";
     }
     if lines.is_empty() {
         return lines;
@@ -84,7 +84,7 @@ fn grouped_params(compiled: &Compiled) -> String {
 
     let others = declared.iter().copied().filter(|param| Setting::named(&param.name).is_none());
     let (task_params, program_params): (Vec<_>, Vec<_>) =
-        others.partition(|param| Some(param.span.file) == compiled.task);
+        others.partition(|param| compiled.tasks.contains(&param.span.file) || param.name.contains('.'));
 
     let mut text = params("Params", &program_params) + &params("Task", &task_params);
     for group in Setting::all().chunk_by(|a, b| a.group == b.group) {

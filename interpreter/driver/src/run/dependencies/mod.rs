@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::Path;
 
-use rlhf_lang::graph::{DataId, Graph, NodeKind, RewardSource, Scope, StateId};
+use rlhf_lang::graph::{DataId, Graph, RewardSource, Scope, StateId};
 use rlhf_plan::inheritance::Inheritance;
 use rlhf_reports::{Input, InputKind};
 
@@ -135,11 +135,7 @@ pub fn readers(graph: &Graph, folder: &Path, edited: &[&Input]) -> BTreeSet<Stri
 
 /// The step's rewards and environments.
 fn called_rewards(graph: &Graph) -> impl Debug + use<> {
-    let called = graph.order(Scope::Step).into_iter().filter_map(|id| match &graph.dag.node(id).kind {
-        NodeKind::Reward { reward, .. } => Some(*reward),
-        NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
-        _ => None,
-    });
+    let called = graph.order(Scope::Step).into_iter().flat_map(|id| graph.dag.node(id).kind.externals());
     Vec::from_iter(called)
 }
 

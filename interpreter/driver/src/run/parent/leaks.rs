@@ -34,7 +34,16 @@ pub fn find(run: &Validated, current: &BTreeSet<Input>, ancestors: &[RunDir]) ->
 
 /// Compares held-out rows with the training rows of one earlier run. `input` is the record of their files.
 fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Option<Diagnostic> {
-    let graph = ancestor.graph()?;
+    ancestor.graph()?.by_task().iter().find_map(|task| compare_with_task(held_out, input, ancestor, task))
+}
+
+/// [`compare`] for the `graph` of one task of the earlier run.
+fn compare_with_task(
+    held_out: &ScopeRows,
+    input: Option<&Input>,
+    ancestor: &RunDir,
+    graph: &Graph,
+) -> Option<Diagnostic> {
     let program_folder = ancestor.program().ok()?.folder;
     let recorded = ancestor.manifest().ok()?.inputs;
 
@@ -50,9 +59,8 @@ fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Op
             (located(data, &program_folder), &*program_folder)
         };
 
-        let split = ancestor.stored_split();
-        let trained =
-            location.map(|located| ScopeRows { graph: &graph, scope: Scope::Step, id, located, folder, split });
+        let split = ancestor.stored_split(&data.name);
+        let trained = location.map(|located| ScopeRows { graph, scope: Scope::Step, id, located, folder, split });
         if let Some(leak) = trained.and_then(|trained| Leak::between(held_out, &trained)) {
             return Some(leak_warning(&leak, held, data, ancestor));
         }

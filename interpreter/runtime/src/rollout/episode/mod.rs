@@ -6,6 +6,7 @@ mod runner;
 pub(super) mod side_calls;
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::path::Path;
 
 use rlhf_graph::{NodeKind, RewardId, Scope, With};
@@ -42,17 +43,19 @@ impl Environments {
     pub fn start(job: &Job, rank: usize) -> Result<Environments> {
         let mut started = HashMap::new();
         for id in job.graph.dag.order() {
-            if let NodeKind::Generate { with: Some(With { env, .. }), engine, .. } = &job.graph.dag.node(id).kind
-                && let Some(coordinates) = job.placement.mesh(id).and_then(|mesh| mesh.coordinates(rank))
-                && (coordinates.tp, coordinates.pp) == (0, 0)
-                && (engine.is_none() || coordinates.dp == 0)
-                && !started.contains_key(env)
-            {
-                let declared = &job.graph.rewards[env.0 as usize];
-                let rewards = if job.graph.reads_reward(*env) { RewardUse::Read } else { RewardUse::Unread };
-                let base = Path::new(&job.base);
-                let python = super::python(job);
-                started.insert(*env, Workers::start(declared, rewards, base, &python)?);
+            let kind = &job.graph.dag.node(id).kind;
+            let has_engine = matches!(kind, NodeKind::Generate { engine: Some(_), .. });
+            let coordinates = job.placement.mesh(id).and_then(|mesh| mesh.coordinates(rank));
+            if !coordinates.is_some_and(|at| (at.tp, at.pp) == (0, 0) && (!has_engine || at.dp == 0)) {
+                continue;
+            }
+
+            for With { env, .. } in kind.environments() {
+                if let Entry::Vacant(unstarted) = started.entry(*env) {
+                    let declared = &job.graph.rewards[env.0 as usize];
+                    let rewards = if job.graph.reads_reward(*env) { RewardUse::Read } else { RewardUse::Unread };
+                    unstarted.insert(Workers::start(declared, rewards, Path::new(&job.base), &super::python(job))?);
+                }
             }
         }
         Ok(Environments(started))

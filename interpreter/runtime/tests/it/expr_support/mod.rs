@@ -33,6 +33,7 @@ impl Build {
         ];
         Build {
             graph: Graph {
+                mixture: None,
                 refill: None,
                 name: "test".into(),
                 doc: String::new(),
