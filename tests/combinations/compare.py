@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from failure import Failure, Property
 from features import Features
-from program import EVAL_EVERY, IDENTITY_GAP, ITERATIONS
+from program import EVAL_EVERY, IDENTITY_GAP, ITERATIONS, evaluated_metric
 
 # Values by iteration, kind of line and name.
 Metrics = dict[tuple[int, str, str], Any]
@@ -59,17 +59,18 @@ def assert_same_end(parent: Path, branch: Path) -> None:
             raise Failure(Property.RESUMES, f"{name} differs in a branch")
 
 
-def assert_identity(run: Path) -> None:
+def assert_identity(features: Features, run: Path) -> None:
     for key, gap in read_metrics(run).items():
         if key[2] == IDENTITY_GAP and gap != 0:
             raise Failure(Property.IDENTITY, f"{describe(key)} is {gap} in the {run.name} run")
 
     # The rows of an evaluation add up to its metric.
-    rows = [row for row in read_lines(run / "eval-rows/0.jsonl") if row["metrics"]["confidence"] is not None]
-    weights = [row.get("weights", {}).get("confidence", 1) for row in rows]
-    total = sum(weight * row["metrics"]["confidence"] for weight, row in zip(weights, rows, strict=True))
-    if not math.isclose(total / max(sum(weights), 1), read_metrics(run)[0, "eval", "confidence"]):
-        raise Failure(Property.IDENTITY, f"eval-rows/0.jsonl does not add up to `confidence` in the {run.name} run")
+    name = evaluated_metric(features)
+    rows = [row for row in read_lines(run / "eval-rows/0.jsonl") if row["metrics"].get(name) is not None]
+    weights = [row.get("weights", {}).get(name, 1) for row in rows]
+    total = sum(weight * row["metrics"][name] for weight, row in zip(weights, rows, strict=True))
+    if not math.isclose(total / max(sum(weights), 1), read_metrics(run)[0, "eval", name]):
+        raise Failure(Property.IDENTITY, f"eval-rows/0.jsonl does not add up to `{name}` in the {run.name} run")
 
 
 def assert_close(features: Features, folder: Path, name: str) -> list[str]:

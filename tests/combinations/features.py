@@ -102,6 +102,8 @@ FEATURES = {
     "replaced_sources": Feature(0.3),
     # The rows and a part of the reward are in a task's file. The command line adds a weighted reward and sets an option.
     "task": Feature(0.3),
+    # `task=` names two tasks. The value is their `mix=`.
+    "mixture": Feature(0.5, ["joined", "joined", "5,1"]),
     # The task has the prompt and its settings, and the program adds a hint that depends on the row.
     "hint": Feature(0.6),
     # The advantage also reads each reward of the task's score, and the reward of each turn.
@@ -136,6 +138,8 @@ FEATURES = {
     "engine": Feature(0.1),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),
+    # A condition on the row chooses between two environments.
+    "environment_choice": Feature(0.4),
     "agent": Feature(0.4),
     # The agent's one trained role.
     "roles": Feature(0.5, ["solver", "adviser"]),
@@ -150,6 +154,8 @@ FEATURES = {
     # The Python reward needs the value of a `secret` param, which the run stores sealed.
     "secret_param": Feature(0.6),
     "reward_where": Feature(0.6),
+    # The Python reward is read only under a condition on the row.
+    "reward_condition": Feature(0.5),
     "row_values": Feature(0.15),
     "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
     "continuation": Feature(0.2, ["turn", "tokens"]),
@@ -310,7 +316,7 @@ def consistent(drawn: Features) -> Features:
     if get("environment"):
         drop("steps", "raw_prompts", "prefix")
     else:
-        drop("environment_factory", "turns", "agent")
+        drop("environment_factory", "environment_choice", "turns", "agent")
     if get("raw_prompts"):
         drop("thoughts")
     if get("agent"):
@@ -324,7 +330,9 @@ def consistent(drawn: Features) -> Features:
     if not get("task") or get("agent") or get("prefix"):
         drop("hint")
     if not get("task"):
-        drop("score_parts", "measure", "eval_samples")
+        drop("score_parts", "measure", "eval_samples", "mixture")
+    if get("mixture"):
+        drop("replaced_sources")
     if get("prefix") == "draft" and get("renormalize"):
         features["prefix"] = "trunk"
     if get("prefix") in ("trunk", "draft") and get("stale"):
@@ -367,7 +375,7 @@ def consistent(drawn: Features) -> Features:
     if get("interruption") == "failure":
         features["python_reward"] = True
     if not get("python_reward"):
-        drop("reward_where", "secret_param")
+        drop("reward_where", "reward_condition", "secret_param")
     if get("ranks", 1) == 1 or not (get("python_reward") or get("row_values")):
         drop("rewards_on_samplers")
     if not get("interruption"):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cases import Case
 from features import Features
-from program import BALANCE_COEFFICIENT, TASK, Program, first_adapter
+from program import BALANCE_COEFFICIENT, OTHER_TASK, TASK, Program, first_adapter
 from user_code import image_uri
 
 HERE = Path(__file__).resolve().parent
@@ -39,12 +39,14 @@ SHORT_DEMO_LENGTHS = [19, 14, 6, 23, 1]
 
 def write_case(case: Case, folder: Path) -> None:
     (folder / PROGRAM).write_text(case.text())
-    (folder / TASK).write_text("".join(line + "\n" for line in Program(case.features).task))
+    program = Program(case.features)
+    for name, lines in {TASK: program.task, OTHER_TASK: program.other_task}.items():
+        (folder / name).write_text("".join(line + "\n" for line in lines))
     if case.features.get("from_adapter"):
         (folder / SFT_PROGRAM).write_text(first_adapter(case.features))
     (folder / "thinking.jinja").write_text(THINKING_TEMPLATE)
     shutil.copy(HERE / "user_code.py", folder)
-    for family in {call.family for call in Program(case.features).calls.values() if call.family}:
+    for family in {call.family for call in program.calls.values() if call.family}:
         write_checkpoint(FIXTURES / family, folder / family, case.features)
     for name, rows in data_sets(case.features).items():
         if name == "demos" and case.features.get("trl_forms"):
@@ -74,11 +76,13 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
 
     lengths = LONG_DEMO_LENGTHS if features.get("second_data_set") == "long" else SHORT_DEMO_LENGTHS
     words = ["one ", "three ", "eleven ", "six ", "no "]
+    sums = [
+        {"question": f"{prefix(i)}{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i)
+        for i in range(11)
+    ]
     return {
-        "sums": [
-            {"question": f"{prefix(i)}{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i)
-            for i in range(11)
-        ],
+        "sums": sums,
+        "others": [row | {"question": row["question"] + " so"} for row in sums[1:6]],
         "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} | images(i) | source(i) for i in (7, 30, 512)],
         "demos": [{"question": word[0], "shown": (word * length)[:length]} for word, length in zip(words, lengths)],
     }

@@ -9,6 +9,7 @@ from features import Features
 ITERATIONS = 3
 EVAL_EVERY = 2
 TASK = "task.rlhf"
+OTHER_TASK = "other.rlhf"
 LIBRARY = {"ppo": ["clipped"], "kl": ["k3", "full_kl", "renormalised"], "advantage": ["gae"]}
 LORA = {"plain": "lora: { rank: 4, alpha: 16 }", "4-bit": "lora: { rank: 4, alpha: 16, bits: 4 }"}
 LORA_TABLES = {"tokens": 'tokens: ["1", "a", "e"]', "head": 'targets: ["all-linear", "lm_head"]'}
@@ -49,6 +50,7 @@ class Program:
         self.calls: dict[str, Call] = {}
         self.items: list[str] = []
         self.task: list[str] = []
+        self.other_task: list[str] = []
         self.batches = ["sums[B: 4]"]
         self.before_training: list[str] = []
         self.advantage_terms = ["r - mean(r, G) + 0.1"]
@@ -131,10 +133,13 @@ class Program:
                 self.task[-1] = (
                     'reward score(response: text) -> float = python("user_code.py:partial_score", timeout: 100, workers: 1)'
                 )
+            self.other_task = [data[0].replace("sums.jsonl", "others.jsonl"), data[1]]
+            self.other_task.append("fn score(roll: rollout) = 0.5 * (chars(roll.text) % 4)")
             columns = re.findall(r"(\w+):", data[0])
             if self.get("hint"):
                 prompt = self.prompt("question").replace(")", ', system: "so")')
                 self.task += ['param stop: text[] = ["z", "9"]', f"fn prompt() = {prompt}"]
+                self.other_task.append(f"fn prompt() = {self.prompt('answer')}")
                 columns.append("prompt")
             self.items.append(f'use "{TASK}" {{ sums, {self.held}, score, {", ".join(columns)} }}')
         else:
@@ -200,6 +205,9 @@ class Program:
                     "0.3 * sum(roll.turn_reward, T, by: roll.role) + 0.01 * roll.threads + (if roll.failed then 0.1 else 0)"
                 )
             self.items.append(f"env game(answer: text) = {source}")
+            if self.get("environment_choice"):
+                shorter = re.sub(r"turns: \d", "turns: 2", source)
+                self.items.append(f"env short_game(answer: text) = {shorter}")
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")
 
@@ -215,7 +223,8 @@ class Program:
                 f"graded = grade(roll.{'answer' if self.get('thoughts') else 'text'}, answer{condition})"
             )
             self.calls["graded"] = Call(CallKind.REWARD, None)
-            rewards.append("graded")
+            is_chosen = self.get("reward_condition")
+            rewards.append("(if number(answer) % 3 == 0 then graded else 0.5)" if is_chosen else "graded")
 
         if self.get("row_values"):
             script = f'python("user_code:compute_score", args: {{ weight: 0.1 }}, timeout: 100, workers: {workers})'
@@ -562,7 +571,8 @@ class Program:
 
     def opening(self, text: str) -> str:
         prompt = [] if self.get("agent") else [self.prompt(text)]
-        return ", ".join([*prompt, "with: game(answer)"] if self.get("environment") else prompt)
+        choice = "if number(answer) % 4 == 0 then short_game(answer) else " if self.get("environment_choice") else ""
+        return ", ".join([*prompt, f"with: {choice}game(answer)"] if self.get("environment") else prompt)
 
     def average(self, per_token: str, tokens: str = "T") -> str:
         if self.get("zero_weights"):
@@ -594,3 +604,8 @@ def first_adapter(features: Features) -> str:
 
 def block(header: str, lines: list[str]) -> list[str]:
     return [header + " {", *("  " + line for line in lines), "}"]
+
+
+def evaluated_metric(features: Features) -> str:
+    """The metric of the evaluation. A mixture has one for each task."""
+    return "task.confidence" if features.get("mixture") else "confidence"

@@ -17,7 +17,7 @@ from failure import Failure, Property, Refused
 from files import HERE, PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
 from processes import Completed, Interruption, rank_processes, run_command, send, session_members
-from program import ITERATIONS, SFT_RUN
+from program import ITERATIONS, OTHER_TASK, SFT_RUN, TASK, evaluated_metric
 from records import assert_same_records, assert_terms_add_up
 
 # The time that a rank waits for another, which bounds the cost of a collective mismatch.
@@ -26,7 +26,6 @@ INTERRUPTED_CODE = 130
 NO_ROWS = "rows meet this condition"
 ONE_RANK = ["--layout", "d1"]
 TASK_SETTINGS = ["weights=0.1,0.5", "score.workers=1", "policy.optim.beta2=0.9"]
-KEEP_FLAGS = {"last": ["--keep", "2"], "best": ["--keep-best", "max:confidence"]}
 
 
 class CaseRuns:
@@ -40,11 +39,14 @@ class CaseRuns:
         self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
 
         self.sources = ["sums=sums-*.jsonl", "given=user_code.py:by_name"] if self.get("replaced_sources") else []
+        if mixture := self.get("mixture"):
+            self.sources += [f"task={TASK},{OTHER_TASK}", *([] if mixture == "joined" else [f"mix={mixture}"])]
         second_score = "partial_score" if self.get("python_reward") else "by_name"
         self.sources += [f"score=task,user_code.py:{second_score}", *TASK_SETTINGS] if self.get("task") else []
         self.sources += ["measure=user_code.py:fragile_measure", "measure.workers=1"] if self.get("measure") else []
         self.sources += ["eval_samples=2"] if self.get("eval_samples") else []
-        self.program = [PROGRAM, *self.sources, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
+        keep = {"last": ["--keep", "2"], "best": ["--keep-best", f"max:{evaluated_metric(case.features)}"]}
+        self.program = [PROGRAM, *self.sources, "--seed", str(case.seed), *keep.get(self.get("keep", ""), [])]
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
         self.program += ["--dtype", "bf16" if self.get("bf16") else "f32"] if self.get("dtype_flag") else []
 
@@ -72,7 +74,7 @@ class CaseRuns:
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
             self.count_launches()
-            assert_identity(self.folder / "planned")
+            assert_identity(self.case.features, self.folder / "planned")
             sizes = {"RLHF_TEST_SIZES": "exhaustive"} if self.get("exhaustive_reference") else {}
             self.run_to_end(
                 "reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], sizes, Property.RUNS
