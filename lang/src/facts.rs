@@ -63,7 +63,7 @@ pub enum NameKind {
     Function,
     /// An operator or verb of the language.
     Builtin,
-    /// A name whose definition has an error.
+    /// A name of which the graph knows nothing: its definition has an error, or it is a model behind a server.
     Unknown,
 }
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import rlhf
 from compare import read_lines
-from runs import ALGORITHMS, HAVE_A_TASK_PARAM, NEED_OTHER_ROWS, Scene, command, weights, write_rows
+from runs import ALGORITHMS, HAVE_A_TASK_PARAM, NEED_OTHER_ROWS, TWO_TEACHERS, Scene, command, weights, write_rows
 
 LETTERS = """
 param limit: int = 5
@@ -308,6 +308,7 @@ class EveryAlgorithm(Tasks):
         untrained = weights(self.train("grpo", *settings, "lr=0", out="untrained"))
         self.train("grpo", *settings, "lr=1e-2", out="teacher")
         extra = {"distill": ["teacher_at=teacher/policy"], "best_of_n": ["judge_at=rm/judge"]}
+        extra["multi_distill"] = [*TWO_TEACHERS, "subject=letters"]
 
         for name in sorted(set(ALGORITHMS) - {*left_out, *HAVE_A_TASK_PARAM}):
             with self.subTest(name):

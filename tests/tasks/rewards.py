@@ -243,7 +243,7 @@ class EveryAlgorithmUnscored(Rewards):
         return [norm or 0 for metric, norm in run.metrics[0].items() if metric.endswith(".grad_norm")]
 
     def test_unscored_responses_have_no_advantage_and_are_in_no_baseline(self):
-        without_advantages = {"best_of_n", "distill", "ttrl"}
+        without_advantages = {"best_of_n", "distill", "multi_distill", "ttrl"}
         with_entropy_bonus = {"digits", "family"}
         others = {*NEED_OTHER_ROWS, *NEED_AN_ENVIRONMENT, *without_advantages, *with_entropy_bonus, "sentiment"}
         for name in sorted(set(ALGORITHMS) - others):

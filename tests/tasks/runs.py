@@ -54,6 +54,7 @@ fn prompt() = chat(prompt)
 fn sampling() = { with: game() }
 fn final_answer(roll: rollout) = chars(roll.text) % 2
 """
+TWO_TEACHERS = ["teacher_at=teacher/policy", "expert_at=teacher/policy"]
 SMALL = ["base=./model", "batch=4", "limit=8"]
 
 
@@ -97,6 +98,7 @@ class EveryAlgorithm(Scene):
         has_prompts = task[0].startswith("prompts=")
         extra = {
             "distill": ["teacher_at=teacher/policy"],
+            "multi_distill": [*TWO_TEACHERS, *(["prompts.data_source=weight"] if has_prompts else [])],
             "best_of_n": ["judge_at=rm/judge"],
             "ttrl": ["answer_pattern=([a-e])"] if has_prompts else [],
         }

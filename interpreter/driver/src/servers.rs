@@ -15,6 +15,9 @@ use crate::shell::quoted;
 /// Values that vLLM's `--max-lora-rank` takes.
 const LORA_RANKS: [usize; 7] = [8, 16, 32, 64, 128, 256, 512];
 
+/// The default of vLLM's `--max-logprobs`.
+const VLLM_LOGPROBS: usize = 20;
+
 /// The command that starts one server. Keys appear as references to environment variables.
 #[derive(Clone, Debug)]
 pub struct ServerCommand {
@@ -31,10 +34,11 @@ impl ServerCommand {
     /// One for each server that the program names. `dtype` is that of models that declare none; by default bf16, as on GPUs.
     pub fn all(graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Vec<ServerCommand> {
         let mut servers: Vec<ServerCommand> = vec![];
-        for url in graph.engines().flat_map(|(.., engine)| engine.urls()) {
-            if let Some(server) = ServerCommand::of(&url, graph, folder, dtype)
-                && !servers.iter().any(|known| known.host == server.host && known.port == server.port)
-            {
+        let samplers = graph.engines().flat_map(|(.., engine)| engine.urls());
+        let samplers = samplers.filter_map(|url| ServerCommand::of(&url, graph, folder, dtype));
+        let served = graph.served_calls().flat_map(|(_, call)| call.model.engine.urls());
+        for server in samplers.chain(served.filter_map(|url| ServerCommand::of_served(&url, graph, folder, dtype))) {
+            if !servers.iter().any(|known| known.host == server.host && known.port == server.port) {
                 servers.push(server);
             }
         }
@@ -102,6 +106,7 @@ impl ServerCommand {
                 words.push(format!(
                     "VLLM_SERVER_DEV_MODE=1 vllm serve {name} --logprobs-mode processed_logprobs --max-model-len auto"
                 ));
+                words.extend(max_logprobs(calls().map(|(id, ..)| graph.dag.node(id).kind.top_logprobs())));
                 if uses_nccl {
                     words.push(r#"--weight-transfer-config '{"backend": "nccl"}'"#.into());
                 }
@@ -117,19 +122,52 @@ impl ServerCommand {
         }
         words.extend(revision.map(|revision| format!("--revision {}", quoted(&revision))));
         words.extend(lora_rank.map(|lora_rank| format!("--enable-lora --max-lora-rank {lora_rank}")));
-        words.push(match work::dtype(graph, model, dtype.unwrap_or(Dtype::Bf16)) {
-            Dtype::F32 => "--dtype float32".into(),
-            Dtype::Bf16 => "--dtype bfloat16".into(),
-        });
+        let dtype = work::dtype(graph, model, dtype.unwrap_or(Dtype::Bf16));
+        Some(ServerCommand { lacks_nccl: uses_nccl && nccl.is_none(), ..ServerCommand::at(url, &words, dtype)? })
+    }
 
+    /// Builds the command for a served model's server at `url`. It gets no weights from the run, so it needs none of those routes.
+    fn of_served(url: &String, graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Option<ServerCommand> {
+        let calls = || graph.served_calls().map(|(_, call)| call).filter(|call| call.model.engine.urls().contains(url));
+        let model = &calls().next()?.model;
+        let (name, revision) = rlhf_hub::portable_name(&model.checkpoint, folder);
+        let name = quoted(&name);
+        let key = model.engine.token.iter();
+
+        let mut words: Vec<String> = vec![];
+        match model.engine.kind {
+            EngineKind::Vllm => {
+                words.extend(key.map(|key| format!("VLLM_API_KEY=\"${key}\"")));
+                words.push(format!("vllm serve {name} --max-model-len auto"));
+                words.extend(max_logprobs(calls().map(|call| call.top_k)));
+            }
+            EngineKind::Sglang => {
+                words.push(format!("python3 -m sglang.launch_server --model-path {name}"));
+                words.extend(key.map(|key| format!("--api-key \"${key}\"")));
+            }
+        }
+        words.extend(revision.map(|revision| format!("--revision {}", quoted(&revision))));
+        ServerCommand::at(url, &words, model.dtype.or(dtype).unwrap_or(Dtype::Bf16))
+    }
+
+    fn at(url: &str, words: &[String], dtype: Dtype) -> Option<ServerCommand> {
+        let dtype = match dtype {
+            Dtype::F32 => "float32",
+            Dtype::Bf16 => "bfloat16",
+        };
         let url = Url::parse(url).ok()?;
         Some(ServerCommand {
-            command: words.join(" "),
+            command: format!("{} --dtype {dtype}", words.join(" ")),
             host: url.host_str()?.into(),
             port: url.port_or_known_default()?,
-            lacks_nccl: uses_nccl && nccl.is_none(),
+            lacks_nccl: false,
         })
     }
+}
+
+/// vLLM's option for calls that ask for these numbers of likeliest tokens, if its default is too low.
+fn max_logprobs(counts: impl Iterator<Item = usize>) -> Option<String> {
+    counts.max().filter(|count| *count > VLLM_LOGPROBS).map(|count| format!("--max-logprobs {count}"))
 }
 
 /// The NCCL library that ranks on GPUs load, if their libtorch is installed.

@@ -86,8 +86,9 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    fn is_reward(&self, id: NodeId) -> bool {
-        matches!(self.graph.dag.node(id).kind, NodeKind::Reward { .. })
+    /// Whether a node calls a reward or a served model. It runs in whole sections, and needs no weights.
+    fn is_external(&self, id: NodeId) -> bool {
+        matches!(self.graph.dag.node(id).kind, NodeKind::Reward { .. } | NodeKind::Served(_))
     }
 
     /// The sections that have a rank of a node's mesh.
@@ -129,7 +130,7 @@ impl<'g> Lowering<'g> {
     /// made for a reward would need its own copy of all responses.
     fn sections(&self) -> Vec<Range<usize>> {
         let mut bounds = BTreeSet::from([0, self.placement.ranks]);
-        for id in self.graph.dag.order().filter(|id| !self.is_reward(*id)) {
+        for id in self.graph.dag.order().filter(|id| !self.is_external(*id)) {
             if let Some(mesh) = self.mesh(id) {
                 bounds.extend([mesh.ranks().start, mesh.ranks().end]);
             }
@@ -221,7 +222,7 @@ impl<'g> Lowering<'g> {
 
     pub fn program(&self, rank: usize) -> RankProgram {
         let mut lists = self.scopes.iter().map(|scope_plan| self.list(scope_plan, rank));
-        let rewards = self.graph.dag.order().filter(|id| self.is_reward(*id));
+        let rewards = self.graph.dag.order().filter(|id| self.is_external(*id));
         RankProgram {
             rank,
             ranks: self.placement.ranks,
@@ -311,7 +312,7 @@ impl<'g> Lowering<'g> {
         let section = self.sections.iter().find(|section| section.contains(&to));
         let holders = section.zip(self.source(id)).map_or(0..0, |(target, source)| overlapping(to, target, source));
         match self.graph.dag.node(id).kind {
-            NodeKind::Generate { .. } | NodeKind::Forward(_) => holders,
+            NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Served(_) => holders,
             _ => holders.start..holders.end.min(holders.start + 1),
         }
     }

@@ -63,6 +63,7 @@ static ALGORITHMS: Files = files![".rlhf":
     "async_grpo", "replay_grpo", "ttrl", "gigpo", "gspo", "cispo", "ipo", "kto", "orpo", "simpo", "online_dpo",
     "best_of_n", "distill", "opsd", "gdpo", "dppo", "vineppo", "gsm8k", "retry", "guess", "spiral", "sentiment",
     "family", "calculator", "countdown", "treepo", "prefix_rft", "hpt", "digits", "geometry3k",
+    "centered_grpo", "multi_distill",
 ];
 
 static DATA: Files = files!["":

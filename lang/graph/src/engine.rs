@@ -1,8 +1,8 @@
-//! The inference servers that sample for `generate` calls.
+//! The inference servers that sample for `generate` calls, and those that score for a model which no rank loads.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Graph, ModelId, NodeId, NodeKind, Sampling};
+use super::{Dtype, ForwardOutput, Graph, ModelId, NodeId, NodeKind, RolloutId, Sampling, ValueId};
 use crate::source::Span;
 
 /// An inference engine: `engine: vllm(server)`.
@@ -24,6 +24,34 @@ pub struct Engine {
     pub transfer: Transfer,
     /// The `vllm(…)` or `sglang(…)` call.
     pub span: Span,
+}
+
+/// A model that only its servers hold: `model teacher = causal(name, engine: vllm(server))`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServedModel {
+    pub name: String,
+    /// The checkpoint and the dtype for the command that starts a server. The run reads neither.
+    pub checkpoint: String,
+    pub dtype: Option<Dtype>,
+    pub engine: Engine,
+}
+
+/// A call of `logp` that the servers of a model answer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Served {
+    pub model: ServedModel,
+    /// The rollout whose tokens are scored.
+    pub rollout: RolloutId,
+    /// The requested outputs. The `Distribution` has only the `top_k` likeliest tokens.
+    pub outputs: Vec<(ForwardOutput, ValueId)>,
+    pub top_k: usize,
+}
+
+impl ServedModel {
+    /// The environment variable whose URLs replace those of its engine, such as `RLHF_SERVERS_TEACHER`.
+    pub fn urls_variable(&self) -> String {
+        format!("{}_{}", Engine::URLS_VARIABLE, self.name.to_uppercase())
+    }
 }
 
 /// Supported inference servers.
@@ -123,6 +151,11 @@ impl Graph {
             NodeKind::Generate { model, engine, .. } => Some((id, *model, engine.as_deref()?)),
             _ => None,
         })
+    }
+
+    /// The calls of served models.
+    pub fn served_calls(&self) -> impl Iterator<Item = (NodeId, &Served)> {
+        self.dag.order().filter_map(|id| Some((id, self.dag.node(id).kind.served()?)))
     }
 
     /// The other calls that use a server of this call.

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
 pub use data_part::DataPart;
-pub use engine::{Engine, EngineKind, Transfer, url_mistake};
+pub use engine::{Engine, EngineKind, Served, ServedModel, Transfer, url_mistake};
 pub use eval::Eval;
 pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::{DataFormat, listed_paths};

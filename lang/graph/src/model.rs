@@ -78,6 +78,7 @@ impl super::Graph {
         for (.., engine) in self.engines() {
             names.extend(engine.token.as_deref().into_iter().chain(engine.admin_variable()));
         }
+        names.extend(self.served_calls().filter_map(|(_, call)| call.model.engine.token.as_deref()));
         names
     }
 

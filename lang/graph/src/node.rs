@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::engine::Served;
 use super::{
     Append, Assertion, AxisId, DataId, Engine, ExprRef, Metric, ModelId, PoolColumn, Priority, RewardId, RolloutId,
     Stale, Start, StateId, ValueId,
@@ -159,6 +160,8 @@ pub enum NodeKind {
         /// A scalar from 0 to 1.
         rate: ExprRef,
     },
+    /// Has the servers of a model score a rollout.
+    Served(Box<Served>),
 }
 
 impl NodeKind {
@@ -169,7 +172,7 @@ impl NodeKind {
                 filter.iter().copied().chain(priority.map(Priority::expr)).collect()
             }
             NodeKind::Append(append) => append.values.iter().map(|(_, e, _)| *e).chain([append.condition]).collect(),
-            NodeKind::Forward(_) => vec![],
+            NodeKind::Forward(_) | NodeKind::Served(_) => vec![],
             NodeKind::Latest { otherwise, .. } => Vec::from_iter(*otherwise),
             NodeKind::Generate { prompt, cases, .. } => {
                 let args = self.environments().into_iter().flat_map(|with| &with.args);
@@ -225,6 +228,22 @@ impl NodeKind {
         }
     }
 
+    pub fn served(&self) -> Option<&Served> {
+        if let NodeKind::Served(served) = self { Some(served) } else { None }
+    }
+
+    /// The rollouts that the node scores, by forward passes or through servers, each with its outputs.
+    pub fn scorings(&self) -> impl Iterator<Item = (RolloutId, &[(ForwardOutput, ValueId)])> {
+        let passes = self.forwards().iter().map(|forward| (forward.rollout, &forward.outputs[..]));
+        passes.chain(self.served().map(|served| (served.rollout, &served.outputs[..])))
+    }
+
+    /// The number of likeliest tokens that a `generate` node stores for each token that it samples.
+    pub fn top_logprobs(&self) -> usize {
+        let count = |(member, _): &(Member, ValueId)| if let Member::Likeliest(k) = member { *k } else { 0 };
+        self.members().iter().map(count).max().unwrap_or(0)
+    }
+
     /// All values that the node produces, including those that only it reads.
     pub fn values(&self) -> Vec<ValueId> {
         match self {
@@ -233,9 +252,8 @@ impl NodeKind {
             | NodeKind::Answer { members, .. }
             | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| *v).collect(),
             NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::EmaUpdate { .. } => vec![],
-            NodeKind::Forward(_) | NodeKind::Train(_) => {
-                let outputs = self.forwards().iter().flat_map(|forward| &forward.outputs);
-                outputs.map(|(_, v)| *v).collect()
+            NodeKind::Forward(_) | NodeKind::Train(_) | NodeKind::Served(_) => {
+                self.scorings().flat_map(|(_, outputs)| outputs).map(|(_, v)| *v).collect()
             }
             NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } | NodeKind::Map { value, .. } => {
                 vec![*value]
@@ -278,6 +296,12 @@ impl NodeKind {
             }
             _ => false,
         }
+    }
+
+    /// Whether the likeliest tokens of a `generate` node come from a forward pass of the weights that sampled. Only an engine
+    /// returns them with its samples.
+    pub fn rescores_likeliest(&self) -> bool {
+        self.top_logprobs() > 0 && (self.needs_rescoring() || matches!(self, NodeKind::Generate { engine: None, .. }))
     }
 
     /// The rollout that the node produces, if any.
@@ -475,6 +499,8 @@ pub enum Member {
     Failed,
     /// Whether each token comes from `prefix:`.
     Given,
+    /// The sampler's distribution at each token, of which this many likeliest tokens are stored.
+    Likeliest(usize),
 }
 
 impl Member {

@@ -23,15 +23,17 @@ impl Graph {
         let mut read_values = BTreeSet::new();
         let mut calls = vec![];
         for node in repeated.into_iter().rev().map(|id| self.dag.node(id)) {
-            let is_call =
-                matches!(node.kind, NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Reward { .. });
+            let is_call = matches!(
+                node.kind,
+                NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Served(_) | NodeKind::Reward { .. }
+            );
             let is_read = node.kind.rollout().is_some_and(|rollout| read_rollouts.contains(&rollout))
                 || node.kind.members().iter().any(|(_, value)| read_values.contains(value));
 
             if is_call || is_read {
                 read_values.extend(self.input_values(node));
                 read_rollouts.extend(node.kind.start().source());
-                read_rollouts.extend(node.kind.forwards().iter().map(|forward| forward.rollout));
+                read_rollouts.extend(node.kind.scorings().map(|(rollout, _)| rollout));
                 if let NodeKind::Select { from, .. } = node.kind {
                     read_rollouts.insert(from);
                 }

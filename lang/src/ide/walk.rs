@@ -400,7 +400,8 @@ impl<'f> Walk<'f> {
                     }
                     self.binders(axes, e.span.hi);
                 }
-                ExprKind::Member { base, member } => {
+                ExprKind::Member { base, member, axes } => {
+                    self.binders(axes, e.span.hi);
                     let data = match &base.kind {
                         ExprKind::Name(name) => self.items.get(name),
                         _ => None,

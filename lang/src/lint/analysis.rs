@@ -571,7 +571,7 @@ fn produced_values(kind: &NodeKind) -> Vec<ValueId> {
         NodeKind::Generate { members, .. } | NodeKind::Answer { members, .. } | NodeKind::Select { members, .. } => {
             members.iter().map(|(_, v)| *v).collect()
         }
-        NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| *v).collect(),
+        NodeKind::Forward(_) | NodeKind::Served(_) => kind.values(),
         NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } | NodeKind::Latest { value, .. } => vec![*value],
         NodeKind::Train(_) | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::EmaUpdate { .. } => vec![],
     }

@@ -40,7 +40,11 @@ fn placeable<'g>(analysis: &Analysis<'g>) -> BTreeSet<&'g str> {
         .filter(|n| {
             matches!(
                 n.kind,
-                NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_) | NodeKind::Reward { .. }
+                NodeKind::Generate { .. }
+                    | NodeKind::Forward(_)
+                    | NodeKind::Served(_)
+                    | NodeKind::Train(_)
+                    | NodeKind::Reward { .. }
             )
         })
         .map(|n| n.name.as_str())

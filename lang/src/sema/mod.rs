@@ -67,6 +67,8 @@ pub(crate) enum Val {
     Axes(Vec<AxisId>),
     /// A model.
     Model(ModelId),
+    /// A model behind a server, by its index among those of the draft.
+    Served(usize),
     /// The result of `generate` or `answer`.
     Rollout(RolloutId),
     /// The result of `chat(…)`, or a prompt of the task.

@@ -431,6 +431,8 @@ pub enum ExprKind {
         base: Box<Expr>,
         /// The member's name.
         member: Name,
+        /// The bracket of `roll.logp[V: 8]`.
+        axes: Vec<AxisBinder>,
     },
     /// `-x`, `not x`
     Unary {

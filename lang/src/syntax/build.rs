@@ -231,13 +231,15 @@ impl Builder<'_, '_> {
         let mut expr = self.atom(atom);
         for member in parts {
             let member_span = self.span(&member);
-            let Some(label) = children(member).next() else {
+            let mut member_parts = children(member);
+            let Some(label) = member_parts.next() else {
                 continue;
             };
             let span = expr.span.to(member_span);
             let base = Box::new(expr);
             let member = self.name(label);
-            expr = self.make(span, ExprKind::Member { base, member });
+            let axes = member_parts.next().map_or(vec![], |bracket| self.axes(bracket));
+            expr = self.make(span, ExprKind::Member { base, member, axes });
         }
         self.ascend(outer_depth);
         expr

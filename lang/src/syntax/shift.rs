@@ -190,8 +190,9 @@ impl Shift for ExprKind {
                 args.shift(to);
                 axes.shift(to);
             }
-            ExprKind::Member { base, member } => {
+            ExprKind::Member { base, member, axes } => {
                 base.shift(to);
+                axes.shift(to);
                 member.shift(to);
             }
             ExprKind::Unary { operand, .. } => operand.shift(to),

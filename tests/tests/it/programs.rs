@@ -6,7 +6,8 @@ use rlhf_test_support::{Checkpoint, Scene, executable};
 use serde_json::{Value, json};
 
 /// Names of params that take a checkpoint, and the tiny one for each.
-const CHECKPOINTS: [(&str, &str); 3] = [("base", "./model"), ("judge_at", "./judge"), ("teacher_at", "./model")];
+const CHECKPOINTS: [(&str, &str); 4] =
+    [("base", "./model"), ("judge_at", "./judge"), ("teacher_at", "./model"), ("expert_at", "./model")];
 
 /// The programs on public tasks, which have tests of their own.
 const TASKS: [&str; 6] = ["sentiment", "family", "calculator", "countdown", "digits", "geometry3k"];

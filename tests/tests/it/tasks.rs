@@ -70,6 +70,16 @@ fn mixtures_with_mistakes_are_refused() {
 }
 
 #[test]
+fn served_teachers_score_their_rows_or_name_their_fault() {
+    assert_script_passes("tests/tasks/served_teachers.py", "Served");
+}
+
+#[test]
+fn likeliest_tokens_of_the_sampler_survive_a_resume() {
+    assert_script_passes("tests/tasks/served_teachers.py", "Sampler");
+}
+
+#[test]
 fn slow_mixtures_work_with_every_algorithm() {
     assert_script_passes("tests/tasks/mixtures.py", "EveryAlgorithm");
 }

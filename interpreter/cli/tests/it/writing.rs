@@ -224,7 +224,7 @@ fn explain_command_lists_the_codes_by_letter() {
 fn new_command_copies_a_shipped_program_and_names_the_data_it_expects() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["new"]);
-    assert!(ran.code == 0 && ran.out.contains("  grpo          Group"), "{}", ran.out);
+    assert!(ran.code == 0 && ran.out.contains("  grpo           Group"), "{}", ran.out);
 
     let ran = scene.rlhf(&["new", "mine", "--from", "grpo"]);
     assert_eq!(ran.code, 0, "{}", ran.err);

@@ -523,7 +523,7 @@ pub(super) fn check_placement(validated: &Validated, shapes: &[ModelShape]) -> R
 fn idle_devices(validated: &Validated, local: &LocalRanks) -> Vec<Diagnostic> {
     let mut allocation = validated.allocation.clone();
     // Under a launcher, the visible GPUs are those reserved for the job. Inference servers would use some of them.
-    let has_servers = validated.graph.engines().next().is_some();
+    let has_servers = validated.graph.engines().next().is_some() || validated.graph.served_calls().next().is_some();
     if allocation.devices.is_none() && allocation.tasks > 1 && allocation.device == DeviceType::Cuda && !has_servers {
         allocation.devices = Some(gpus::all().len().max(local.on_node));
     }

@@ -200,6 +200,8 @@ impl Workload<'_> {
                 let per_response = self.rewards.get(reward.0 as usize);
                 Work::Reward(calls * per_response.map_or(0.0, |time| time.seconds))
             }
+            // The speed of a server is unknown, and it is the same under every plan.
+            NodeKind::Served(_) => Work::Reward(0.0),
             _ => return None,
         })
     }
@@ -230,6 +232,7 @@ impl Workload<'_> {
     pub(crate) fn rescoring(&self, id: NodeId, work: Work) -> Option<Work> {
         let kind = &self.graph.dag.node(id).kind;
         match work {
+            Work::Generate(batch) if kind.rescores_likeliest() => Some(Work::Score(batch, Head::Vocabulary)),
             Work::Generate(batch)
                 if (kind.needs_rescoring() || kind.start().prefix.is_some())
                     && self.graph.reads(kind.rollout()?, rlhf_graph::Member::Logp) =>

@@ -88,15 +88,13 @@ impl Placement {
     }
 }
 
-/// The nodes that a plan can place: model calls and external rewards.
+/// The nodes that a plan can place: model calls, external rewards and the calls of served models.
 pub(crate) fn calls(graph: &Graph) -> impl Iterator<Item = (NodeId, &NodeKind)> {
     let nodes = graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
-    nodes.filter(|(_, kind)| {
-        matches!(kind, NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_) | NodeKind::Reward { .. })
-    })
+    nodes.filter(|(_, kind)| model(kind).is_some() || matches!(kind, NodeKind::Reward { .. } | NodeKind::Served(_)))
 }
 
-/// The model that a call reads or changes; `None` for a reward.
+/// The model that a call reads or changes; `None` for a reward or a served model.
 pub fn model(kind: &NodeKind) -> Option<ModelId> {
     match kind {
         NodeKind::Generate { model, .. } => Some(*model),

@@ -84,12 +84,13 @@ impl Placement {
     }
 }
 
-/// The call that samples the responses of a reward.
+/// The call that samples the responses of a reward, or those that a served model scores.
 pub(crate) fn sampler(graph: &Graph, reward: &NodeKind) -> Option<NodeId> {
-    let NodeKind::Reward { args, .. } = reward else {
-        return None;
+    let scored = match reward {
+        NodeKind::Reward { args, .. } => scored_rollout(graph, args)?,
+        _ => reward.served()?.rollout,
     };
-    let sampled = graph.maker(scored_rollout(graph, args)?)?.rollout();
+    let sampled = graph.maker(scored)?.rollout();
     let (sampler, _) = calls(graph).find(|(_, kind)| kind.rollout() == sampled)?;
     Some(sampler)
 }

@@ -51,7 +51,7 @@ pub use response_mask::ResponseMask;
 use sequence::RowEnd;
 pub use tape::{Tape, all_reduce};
 pub use token_counts::TokenCounts;
-pub use vocabulary::{Distributions, addresses};
+pub use vocabulary::{Distributions, addresses, likeliest_tensor};
 pub use weighted_terms::WeightedTerms;
 
 /// The inputs of an evaluation.

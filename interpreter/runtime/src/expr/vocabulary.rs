@@ -8,6 +8,9 @@
 //! The program's value for a token is the address of its hidden state, a number, so selections and minibatches apply to it as to
 //! any other output. The states lie on the device of the rank that holds the token.
 //!
+//! A sampler and a served model give only their likeliest tokens. Those *stored* distributions take the place of the hidden states, and
+//! stay on the host.
+//!
 //! An address is the row of the hidden state plus 1, so that 0 can mean that the token was not computed.
 //!
 //! Tokens are split twice. A *chunk* is the tokens whose logits come from one product with the LM head. A *slice* is
@@ -20,28 +23,33 @@ use std::rc::Rc;
 
 use rlhf_graph::{AxisId, ExprRef, Forward, Graph, Op, Reduce, ValueId};
 use rlhf_plan::layout::part;
+use rlhf_workers::engine::{ABSENT, Candidate};
 use tch::{Device, Kind, Tensor};
 
 use super::{Env, Evaluation, elementwise};
 use crate::fault::{Fault, Result};
 use crate::model::{Config, linear_backward, logits, times, wide};
 use crate::sizes::SIZES;
-use crate::value::{Data, Shapes, Value, align, numel};
+use crate::value::{Data, Shapes, Value, align, numel, to_f64s, to_i64s};
 
 /// The axes within a slice: its tokens and the vocabulary.
 const AXES: [AxisId; 2] = [TOKEN_AXIS, VOCABULARY_AXIS];
 const TOKEN_AXIS: AxisId = AxisId(0);
 const VOCABULARY_AXIS: AxisId = AxisId(1);
 
+/// The tokens of a chunk that has no logits.
+const HOST_TOKENS: i64 = 4096;
+
 /// The next-token distributions of a forward pass.
 #[derive(Debug)]
 pub struct Distributions {
-    /// The final hidden states of this rank's tokens, `[tokens, hidden]`, in the model's dtype.
+    /// The final hidden states of this rank's tokens, `[tokens, hidden]`, in the model's dtype. Without a head, the likeliest
+    /// tokens in descending order, f32 `[tokens, 2 k]`: each has its id, and then its log-probability.
     pub states: Tensor,
     /// Accumulator for this rank's share of the gradient of `states`; set if the model is trained.
     pub grad: Option<Tensor>,
     /// LM head, `[vocabulary, hidden]`.
-    pub head: Tensor,
+    pub head: Option<Tensor>,
     /// Logit soft-capping: x becomes cap · tanh(x / cap).
     pub cap: Option<f64>,
     pub temperature: f64,
@@ -52,24 +60,54 @@ pub fn addresses(tokens: usize) -> Tensor {
     Tensor::arange_start(1, tokens as i64 + 1, (Kind::Double, Device::Cpu))
 }
 
+/// The `k` candidates of each token in the form of [`Distributions::states`]. An f32 holds every id below 16 million exactly.
+pub fn likeliest_tensor<'c>(candidates: impl Iterator<Item = &'c Candidate>, k: usize) -> Tensor {
+    let numbers = Vec::from_iter(candidates.flat_map(|(id, logp)| [*id as f32, *logp]));
+    Tensor::from_slice(&numbers).view([(numbers.len() / (2 * k)) as i64, 2 * k as i64])
+}
+
 impl Distributions {
     /// Distributions without a gradient. `head` may be flattened.
     pub fn new(states: Tensor, head: &Tensor, config: &Config, forward: &Forward) -> Self {
         Distributions {
             states,
             grad: None,
-            head: head.reshape([(head.numel() / config.hidden) as i64, config.hidden as i64]),
+            head: Some(head.reshape([(head.numel() / config.hidden) as i64, config.hidden as i64])),
             cap: config.logit_cap,
             temperature: forward.temperature,
         }
     }
 
-    /// These distributions with other hidden states, such as those of a batch shard's tokens.
-    pub fn with_states(&self, states: Tensor) -> Self {
-        Distributions { states, grad: None, head: self.head.shallow_clone(), ..*self }
+    /// Distributions of which only the likeliest tokens are known, in the form of [`Distributions::states`].
+    fn stored(likeliest: Tensor) -> Self {
+        Distributions { states: likeliest, grad: None, head: None, cap: None, temperature: 1.0 }
     }
 
+    /// The `k` likeliest tokens of each distribution, the likeliest first.
+    pub fn likeliest(&self, k: usize) -> Result<Vec<Candidate>> {
+        let head = self.head.as_ref().ok_or_else(|| Fault::internal("stored distributions have no logits"))?;
+        let tiling = Tiling::for_head(head);
+        let known = (k as i64).min(tiling.vocabulary);
+        let top = |hidden: &Tensor| self.logp(&logits(hidden, head).to_kind(tiling.kind)).topk(known, 1, true, true);
+        let (logp, ids): (Vec<_>, Vec<_>) = self.states.f_split(tiling.slice, 0)?.iter().map(top).unzip();
+
+        let ids = to_i64s(&Tensor::f_cat(&ids, 0)?)?.into_iter().map(|id| id as u32);
+        let candidates =
+            Vec::from_iter(ids.zip(to_f64s(&Tensor::f_cat(&logp, 0)?)?.into_iter().map(|logp| logp as f32)));
+        let filled = |position: &[Candidate]| [position, &vec![ABSENT; k - position.len()]].concat();
+        Ok(candidates.chunks(known as usize).flat_map(filled).collect())
+    }
+
+    /// These distributions with other hidden states, such as those of a batch shard's tokens.
+    pub fn with_states(&self, states: Tensor) -> Self {
+        Distributions { states, grad: None, head: self.head.as_ref().map(Tensor::shallow_clone), ..*self }
+    }
+
+    /// The log-probabilities from logits. Those of stored distributions are log-probabilities already.
     fn logp(&self, logits: &Tensor) -> Tensor {
+        if self.head.is_none() {
+            return logits.shallow_clone();
+        }
         let softcapped = self.cap.map_or(logits.shallow_clone(), |cap| (logits / cap).tanh() * cap);
         let scaled = if self.temperature == 1.0 { softcapped } else { softcapped / self.temperature };
         scaled.log_softmax(1, None)
@@ -77,6 +115,12 @@ impl Distributions {
 }
 
 impl Env {
+    /// Stores the likeliest tokens at each token of this rank, which [`likeliest_tensor`] has made.
+    pub fn insert_likeliest(&mut self, graph: &Graph, id: ValueId, likeliest: Tensor) {
+        let addresses = addresses(likeliest.size()[0] as usize);
+        self.insert_distributions(graph, id, Distributions::stored(likeliest), &addresses);
+    }
+
     /// Stores distributions. Their value is the address of each token's hidden state.
     pub fn insert_distributions(
         &mut self,
@@ -148,6 +192,11 @@ impl Tiling {
         Tiling { vocabulary, chunk, slice, kind: wide(head.kind()), device: head.device() }
     }
 
+    /// For a formula that reads only stored distributions.
+    fn on_host() -> Tiling {
+        Tiling { vocabulary: i64::MAX, chunk: HOST_TOKENS, slice: HOST_TOKENS, kind: Kind::Double, device: Device::Cpu }
+    }
+
     /// An LM head, or its gradient, without padding rows.
     fn unpadded(&self, head: &Tensor) -> Tensor {
         head.narrow(0, 0, self.vocabulary)
@@ -162,10 +211,28 @@ struct Chunk {
 
 /// The outputs of one forward pass at the tokens of a chunk.
 struct ChunkOutputs {
-    /// `[tokens, hidden]`.
+    /// `[tokens, hidden]`; of stored distributions, the ids of the likeliest tokens.
     hidden: Tensor,
-    /// `[tokens, vocabulary]`.
+    /// `[tokens, vocabulary]`; of stored distributions, the log-probabilities of those tokens.
     logits: Tensor,
+}
+
+impl ChunkOutputs {
+    fn of(source: &Source, tokens: &Range<i64>, tiling: &Tiling) -> ChunkOutputs {
+        let hidden = source.distributions.states.index_select(0, &rows(&source.rows, tokens));
+        if let Some(head) = &source.distributions.head {
+            return ChunkOutputs { logits: logits(&hidden, &tiling.unpadded(head)), hidden };
+        }
+
+        // A server's head may have padding rows that a loaded model lacks.
+        let [ids, logp] = [0, 1].map(|start| hidden.slice(1, start, None, 2));
+        let ids = ids.to_kind(Kind::Int64);
+        let is_padding = ids.ge(tiling.vocabulary);
+        ChunkOutputs {
+            hidden: ids.masked_fill(&is_padding, i64::from(ABSENT.0)).to_device(tiling.device),
+            logits: logp.masked_fill(&is_padding, f64::from(ABSENT.1)).to_device(tiling.device),
+        }
+    }
 }
 
 impl Evaluation<'_> {
@@ -228,9 +295,8 @@ impl Evaluation<'_> {
         let (rank, ranks) = self.env.tape.as_ref().map_or((0, 1), |tape| tape.place_in_replica());
         let local_tokens = &computed[part(computed.len(), ranks, rank)];
 
-        let heads = sources.values().map(|(distributions, _)| &distributions.head);
-        let head = heads.min_by_key(|head| head.size()[0]);
-        let tiling = Tiling::for_head(head.expect("the vocabulary comes from a pass"));
+        let heads = sources.values().filter_map(|(distributions, _)| distributions.head.as_ref());
+        let tiling = heads.min_by_key(|head| head.size()[0]).map_or(Tiling::on_host(), Tiling::for_head);
 
         let source = |(id, (distributions, addresses)): (&ExprRef, &(&Rc<Distributions>, Vec<i64>))| {
             let rows = Vec::from_iter(local_tokens.iter().map(|token| addresses[*token as usize] - 1));
@@ -266,7 +332,7 @@ impl VocabularyReduction {
         let local = Tensor::empty(self.local_tokens.size(), (self.tiling.kind, self.tiling.device));
         for chunk in self.chunks() {
             for slice in self.slices(&chunk) {
-                rows(&local, &slice).copy_(&self.reduce_slice(graph, &self.leaves(&chunk, &slice))?);
+                rows(&local, &slice).copy_(&self.reduce_slice(graph, &chunk, &slice, &self.leaves(&chunk, &slice))?);
             }
         }
         self.result.shallow_clone().copy_(&self.scattered(&local));
@@ -284,11 +350,8 @@ impl VocabularyReduction {
         let size = self.tiling.chunk;
         (0..count).step_by(size as usize).map(move |start| {
             let tokens = start..count.min(start + size);
-            let sources = self.sources.iter().map(|(id, source)| {
-                let hidden = source.distributions.states.index_select(0, &rows(&source.rows, &tokens));
-                let logits = logits(&hidden, &self.tiling.unpadded(&source.distributions.head));
-                (*id, ChunkOutputs { hidden, logits })
-            });
+            let sources =
+                self.sources.iter().map(|(id, source)| (*id, ChunkOutputs::of(source, &tokens, &self.tiling)));
             Chunk { sources: sources.collect(), tokens }
         })
     }
@@ -313,7 +376,13 @@ impl VocabularyReduction {
     }
 
     /// The reduction of one slice, `[len]`.
-    fn reduce_slice(&self, graph: &Graph, leaves: &BTreeMap<ExprRef, Tensor>) -> Result<Tensor> {
+    fn reduce_slice(
+        &self,
+        graph: &Graph,
+        chunk: &Chunk,
+        slice: &Range<i64>,
+        leaves: &BTreeMap<ExprRef, Tensor>,
+    ) -> Result<Tensor> {
         let full = |tensor| Value::new(AXES.into(), Data::Num(tensor));
         let mut values = BTreeMap::new();
         let mut shapes = Shapes::default();
@@ -341,6 +410,18 @@ impl VocabularyReduction {
                         Reduce::Sum => x.sum_dim_intlist(1, false, None),
                         _ => return Err(Fault::internal(format!("{op:?} is not evaluated over the vocabulary"))),
                     });
+                }
+                // Stored distributions have their tokens in order.
+                Op::Likeliest(axis) if self.sources[&expr.args[1]].distributions.head.is_none() => {
+                    let k = graph.most(axis).unwrap_or(1);
+                    shapes.set(VOCABULARY_AXIS, k);
+                    let ids = chunk.rows(&chunk.sources[&expr.args[1]].hidden, slice).narrow(1, 0, k as i64);
+                    let logp = args[0].tensor()?;
+                    full(if expr.args[0] == expr.args[1] {
+                        logp.narrow(1, 0, k as i64)
+                    } else {
+                        logp.gather(1, &ids, false)
+                    })
                 }
                 Op::Likeliest(axis) => {
                     let k = graph.most(axis).unwrap_or(1).min(self.tiling.vocabulary as usize);
@@ -378,13 +459,13 @@ impl VocabularyReduction {
         for chunk in self.chunks() {
             let trained = self.sources.iter().filter(|(_, source)| source.distributions.grad.is_some());
             let d_logits = trained.map(|(id, Source { distributions, .. })| {
-                (*id, Tensor::zeros(chunk.sources[id].logits.size(), (distributions.head.kind(), device)))
+                (*id, Tensor::zeros(chunk.sources[id].logits.size(), (distributions.states.kind(), device)))
             });
             let d_logits: BTreeMap<_, _> = d_logits.collect();
 
             for slice in self.slices(&chunk) {
                 let leaves = self.leaves(&chunk, &slice);
-                let reduced = self.reduce_slice(graph, &leaves)?;
+                let reduced = self.reduce_slice(graph, &chunk, &slice, &leaves)?;
                 if !reduced.requires_grad() {
                     break;
                 }
@@ -402,8 +483,8 @@ impl VocabularyReduction {
             // The backward pass through the LM head.
             for (id, d_logits) in &d_logits {
                 let Source { distributions, rows: state_rows } = &self.sources[id];
-                let d_hidden = times(d_logits, &self.tiling.unpadded(&distributions.head));
-                if let Some(grad) = &distributions.grad {
+                if let (Some(grad), Some(head)) = (&distributions.grad, &distributions.head) {
+                    let d_hidden = times(d_logits, &self.tiling.unpadded(head));
                     let _ = grad.shallow_clone().index_add_(0, &rows(state_rows, &chunk.tokens), &d_hidden);
                 }
                 if let Some(d_head) = d_head {

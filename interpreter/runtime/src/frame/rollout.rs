@@ -15,6 +15,7 @@ use rlhf_image::{ImageId, tokens};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::Slot;
 use rlhf_text::{Conversation, SplitTurn, Tokenizer, Tools};
+use rlhf_workers::engine::Candidate;
 use serde_json::{Value as Json, json};
 use tch::Tensor;
 
@@ -60,6 +61,8 @@ pub struct ResponseInfo {
     pub episode_words: usize,
     /// The length of its routing records; 0 where they are not read.
     pub routing_words: usize,
+    /// The number of its stored likeliest tokens, over all positions.
+    pub candidates: usize,
     /// The packed lengths of the images in its prompt, and of those after it.
     pub prompt_image_words: usize,
     pub image_words: usize,
@@ -83,6 +86,8 @@ pub struct Response {
     pub env_tokens: Vec<EnvTokens>,
     /// The log-probability of each token as sampled; zeros for a text of the data.
     pub logp: Vec<f32>,
+    /// The sampler's likeliest tokens at each position; empty unless the program reads `.logp[V: k]`.
+    pub likeliest: Vec<Candidate>,
     /// The MoE routing that sampled each token.
     pub routing: RoutingRecords,
     /// The age of each token, on its holder; empty unless the program reads `.age`.
@@ -113,6 +118,7 @@ impl Response {
             env_tokens: episode.as_ref().map_or(vec![], |episode| episode.env_tokens.clone()),
             tokens,
             logp,
+            likeliest: vec![],
             routing: RoutingRecords::default(),
             ages: vec![],
             given: 0,
@@ -205,6 +211,7 @@ impl ResponseInfo {
                 .map(|reply| reply.tokens.len() + usize::from(reply.thread > 0))
                 .sum(),
             routing_words: response.routing.len(),
+            candidates: response.likeliest.len(),
             prompt_image_words: images::packed_len(response.prompt_images())?,
             image_words: images::packed_len(response.later_images())?,
             finished,

@@ -24,19 +24,21 @@ pub enum Contents {
     Routing,
     /// The sampled log-probabilities, for training.
     Logp,
+    /// The sampler's likeliest tokens.
+    Likeliest,
     /// The episode, for a holder.
     Episode,
 }
 
 impl Contents {
-    pub const ALL: [Contents; 5] =
-        [Contents::Images, Contents::Tokens, Contents::Routing, Contents::Logp, Contents::Episode];
+    pub const ALL: [Contents; 6] =
+        [Contents::Images, Contents::Tokens, Contents::Routing, Contents::Logp, Contents::Likeliest, Contents::Episode];
 }
 
 impl ResponseInfo {
-    const WORDS: usize = 7;
+    const WORDS: usize = 8;
 
-    /// Packs infos into i64 `[infos, 7]`, without their ids.
+    /// Packs infos into i64 `[infos, 8]`, without their ids.
     pub fn pack(infos: &[ResponseInfo]) -> Tensor {
         let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
         let words = infos.iter().flat_map(|info| {
@@ -52,6 +54,7 @@ impl ResponseInfo {
                 info.reward.to_bits() as i64,
                 pair(info.given, info.routing_words),
                 pair(info.prompt_image_words, info.image_words),
+                info.candidates as i64,
             ]
         });
         Tensor::from_slice(&words.collect::<Vec<_>>()).view([infos.len() as i64, Self::WORDS as i64])
@@ -60,7 +63,7 @@ impl ResponseInfo {
     /// Reads the output of [`ResponseInfo::pack`].
     pub fn unpack(words: &Tensor) -> Result<Vec<ResponseInfo>> {
         let pair = |word: i64| ((word as u64 >> 32) as usize, word as u32 as usize);
-        let info = |&[hash, prompt, lengths, episode, reward, routing, images]: &[i64; Self::WORDS]| {
+        let info = |&[hash, prompt, lengths, episode, reward, routing, images, candidates]: &[i64; Self::WORDS]| {
             let [(slot, prompt_tokens), (tokens, env_tokens), (episode_words, flags)] =
                 [prompt, lengths, episode].map(pair);
             let (given, routing_words) = pair(routing);
@@ -74,6 +77,7 @@ impl ResponseInfo {
                 env_tokens,
                 episode_words,
                 routing_words,
+                candidates: candidates as usize,
                 given,
                 prompt_image_words,
                 image_words,
@@ -139,6 +143,7 @@ impl Rollout {
         let mut ids = vec![];
         let mut routing = vec![];
         let mut logp = vec![];
+        let mut likeliest = vec![];
         let mut episodes = vec![];
         for (response, has_prompt) in self.with_prompts(responses) {
             let held = self.held(response)?;
@@ -163,6 +168,9 @@ impl Rollout {
                 }
                 Contents::Routing => routing.extend_from_slice(&self.routing(response)?),
                 Contents::Logp => logp.extend(&held.logp),
+                Contents::Likeliest => {
+                    likeliest.extend(held.likeliest.iter().flat_map(|(id, logp)| [*id as f32, *logp]))
+                }
                 Contents::Episode => episodes.push(pack_json(held.episode.as_slice())?),
             }
         }
@@ -172,6 +180,7 @@ impl Rollout {
             Contents::Tokens => Tensor::f_from_slice(&ids)?,
             Contents::Routing => Tensor::f_from_slice::<i64>(&routing)?,
             Contents::Logp => Tensor::f_from_slice::<f32>(&logp)?,
+            Contents::Likeliest => Tensor::f_from_slice::<f32>(&likeliest)?,
             Contents::Episode if episodes.is_empty() => Tensor::f_from_slice::<i64>(&[])?,
             Contents::Episode => Tensor::f_cat(&episodes, 0)?,
         })
@@ -187,6 +196,7 @@ impl Rollout {
                 Contents::Images => prompt_image_words + info.image_words,
                 Contents::Routing => info.routing_words,
                 Contents::Logp => info.tokens,
+                Contents::Likeliest => 2 * info.candidates,
                 Contents::Episode => info.episode_words,
             }
         };
@@ -204,6 +214,8 @@ impl Rollout {
         let mut ids = Vec::<i32>::try_from(&parts[Contents::Tokens as usize])?.into_iter().map(|id| id as u32);
         let mut routing = &part(Contents::Routing).map_or(Ok(vec![]), Vec::<i64>::try_from)?[..];
         let mut logp = part(Contents::Logp).map_or(Ok(vec![]), Vec::<f32>::try_from)?.into_iter();
+        let likeliest = part(Contents::Likeliest).map_or(Ok(vec![]), Vec::<f32>::try_from)?;
+        let mut likeliest = likeliest.as_chunks().0.iter().map(|[id, logp]| (*id as u32, *logp));
         let mut episodes = part(Contents::Episode).map_or(Ok(vec![]), unpack_json)?.into_iter();
 
         let mut prompt: Arc<[u32]> = Arc::default();
@@ -227,6 +239,7 @@ impl Rollout {
                 given: info.given,
                 env_tokens: replies.as_chunks().0.chunk_by(|a, b| a[0] == b[0]).map(reply).collect(),
                 logp: logp.by_ref().take(info.tokens).collect(),
+                likeliest: likeliest.by_ref().take(info.candidates).collect(),
                 routing: routing.split_off(..info.routing_words).unwrap_or_default().into(),
                 episode: episodes.next(),
                 ..Response::default()

@@ -272,6 +272,7 @@ fn samplers(graph: &Graph, root: ExprRef, condition: ExprRef) -> Vec<&NodeKind> 
         match value_of(expr).and_then(|value| graph.node_of(value)).map(|id| &graph.dag.node(id).kind) {
             Some(kind @ (NodeKind::Map { .. } | NodeKind::Reward { .. })) => pending.extend(kind.exprs()),
             Some(NodeKind::Forward(forward)) => rollouts.extend([forward.rollout]),
+            Some(NodeKind::Served(served)) => rollouts.extend([served.rollout]),
             kind => rollouts.extend(kind.and_then(NodeKind::rollout)),
         }
     }

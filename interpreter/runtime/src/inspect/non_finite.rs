@@ -154,7 +154,8 @@ fn advice(graph: &Graph, origin: &Origin) -> &'static str {
         }
         op => matches!(op, Op::Len(_)),
     };
-    let is_model_output = |value| graph.node_of(value).is_some_and(|id| !graph.dag.node(id).kind.forwards().is_empty());
+    let is_model_output =
+        |value| graph.node_of(value).is_some_and(|id| graph.dag.node(id).kind.scorings().next().is_some());
 
     match expr.op {
         Op::Binary(Binary::Div) if counts_tokens(expr.args[1]) => {

@@ -9,6 +9,7 @@ use rlhf_plan::job::Event;
 use rlhf_plan::merged_calls;
 
 use super::Rank;
+use super::transfer::bind_outputs;
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::sizes::SIZES;
@@ -111,6 +112,10 @@ impl Rank<'_> {
             NodeKind::Forward(_) => {
                 let model = copies.model(id)?.view_in(copies.groups(id)?);
                 train::forward(setup, &computed, &model, frame)
+            }
+            NodeKind::Served(_) => {
+                let outputs = self.served.score(setup, id, &**self.comm.group(&setup.program.callers[&id.0]), frame)?;
+                bind_outputs(setup, node, outputs, None, frame)
             }
             NodeKind::Train(train) => self.trainer.train(node, train, copies.get_mut(copies.id(id)?)?, frame),
             NodeKind::EmaUpdate { model, toward, rate, .. } => {

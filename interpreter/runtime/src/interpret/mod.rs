@@ -43,7 +43,7 @@ use crate::fault::{Result, guarded};
 use crate::frame::Frame;
 use crate::guards::Guards;
 use crate::ranks::{Communicator, WeightCopies, agreement};
-use crate::rollout::{Generator, Rewards};
+use crate::rollout::{Generator, Rewards, ServedModels};
 use crate::save::{Saver, TrainingState, add_source_means, evaluation_rows};
 use crate::setup::Setup;
 use crate::timeline::Timeline;
@@ -65,6 +65,7 @@ struct Rank<'a> {
     comm: Communicator,
     copies: WeightCopies<'a>,
     generator: Generator<'a>,
+    served: ServedModels,
     rewards: Rewards<'a>,
     trainer: Trainer<'a>,
     /// Present on rank 0, if it has a GPU.

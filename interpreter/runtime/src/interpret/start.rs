@@ -22,7 +22,7 @@ use crate::fault::{Fault, Result};
 use crate::guards::Guards;
 use crate::ranks::rendezvous::{Machines, Meeting};
 use crate::ranks::{Communicator, Restore, WeightCopies, agreement, broadcast_json, same_inputs, sizing};
-use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, StartingRewards};
+use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, ServedModels, StartingRewards};
 use crate::save::{ResumeState, RunLogs, Saver, Writers};
 use crate::setup::Setup;
 use crate::timeline::Timeline;
@@ -108,6 +108,7 @@ impl<'a> Rank<'a> {
         let mut schedule = Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
         schedule.announce_length(resumed.iteration);
         let engines = Engines::connect(setup, writers.clone())?;
+        let served = ServedModels::connect(setup)?;
 
         // Check the inputs before any weight is read.
         let plain_calls = check_lengths(setup, &schedule, &engines)?;
@@ -163,6 +164,7 @@ impl<'a> Rank<'a> {
             comm,
             copies,
             generator,
+            served,
             trainer,
             gpu_usage,
             ledger: Ledger::after_loading(setup.rank),

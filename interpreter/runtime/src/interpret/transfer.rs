@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use rlhf_graph::{Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId};
+use rlhf_graph::{Elem, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::partition::Slot;
 use rlhf_plan::program::{CopyId, Instruction};
@@ -52,9 +52,9 @@ impl Rank<'_> {
                     parcel.push(pack_json(frame.weight_sync(&node.name).as_slice())?);
                     parcel
                 }
-                NodeKind::Forward(forward) => {
+                NodeKind::Forward(_) | NodeKind::Served(_) => {
                     let mut parcel = vec![];
-                    for (output, id) in &forward.outputs {
+                    for (output, id) in outputs_of(node) {
                         let mut values = flat(*id, frame)?;
                         if per_token(*output) {
                             let tokens = token_axis(setup, *id, frame)?;
@@ -64,9 +64,8 @@ impl Rank<'_> {
                         }
                         parcel.push(values.f_view(-1)?);
                     }
-                    let distributions = forward.distribution().and_then(|id| frame.env.distributions.get(&id));
-                    if is_first_sender && let Some(distributions) = distributions {
-                        parcel.push(distributions.head.reshape(-1));
+                    if is_first_sender && let Some(head) = head_of(node, frame) {
+                        parcel.push(head.reshape(-1));
                     }
                     parcel
                 }
@@ -126,10 +125,10 @@ impl Rank<'_> {
                     }
                     rollout::from_parcels(setup, node, &parcels, sender, frame)?
                 }
-                (NodeKind::Forward(forward), first) => {
-                    let outputs = (0..forward.outputs.len())
-                        .map(|index| joined_output((setup, forward, index), &parcels, sender, frame));
-                    bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, first.last(), frame)?;
+                (NodeKind::Forward(_) | NodeKind::Served(_), first) => {
+                    let outputs = (0..outputs_of(node).len())
+                        .map(|index| joined_output((setup, node, index), &parcels, sender, frame));
+                    bind_outputs(setup, node, outputs.collect::<Result<_>>()?, first.last(), frame)?;
                 }
                 (NodeKind::Reward { value, .. }, [scores, info]) => {
                     frame.record_reward_info(id, unpack_json(info)?.pop().ok_or_else(missing_result)?);
@@ -217,7 +216,8 @@ fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Fram
     let shapes = &frame.env.shapes;
     let count = |id: ValueId| numel(&graph.value(id).ty.axes, shapes).map(|count| count as i64);
 
-    match &graph.dag.node(id).kind {
+    let node = graph.dag.node(id);
+    match &node.kind {
         NodeKind::Generate { .. } => rollout::synthesize(setup, id, frame),
         NodeKind::Forward(forward) => {
             let config = setup.config(forward.model);
@@ -231,7 +231,14 @@ fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Fram
             };
             let outputs = forward.outputs.iter().map(zeros).collect::<Result<_>>()?;
             let head = forward.distribution().map(|_| matrix(config.vocab as i64));
-            bind_outputs(setup, forward, outputs, head.as_ref(), frame)
+            bind_outputs(setup, node, outputs, head.as_ref(), frame)
+        }
+        NodeKind::Served(served) => {
+            let zeros = |(output, id): &(ForwardOutput, ValueId)| {
+                let width = if *output == ForwardOutput::Distribution { state_width(setup, node)? } else { 1 };
+                Ok(Tensor::zeros([count(*id)?, width], (Kind::Float, Device::Cpu)))
+            };
+            bind_outputs(setup, node, served.outputs.iter().map(zeros).collect::<Result<_>>()?, None, frame)
         }
         NodeKind::Reward { value, .. } => {
             let flags = Tensor::arange(count(*value)?, (Kind::Int64, Device::Cpu)).remainder(2);
@@ -256,11 +263,9 @@ pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Fra
     };
     match &node.kind {
         NodeKind::Generate { .. } => rollout::join_rounds(setup, node, rounds, frame),
-        NodeKind::Forward(forward) => {
-            let distributions = forward.distribution().and_then(|id| rounds[0].env.distributions.get(&id));
-            let head = distributions.map(|distributions| &distributions.head);
-            let outputs = forward.outputs.iter().map(|(_, id)| joined(*id));
-            bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, head, frame)
+        NodeKind::Forward(_) | NodeKind::Served(_) => {
+            let outputs = outputs_of(node).iter().map(|(_, id)| joined(*id));
+            bind_outputs(setup, node, outputs.collect::<Result<_>>()?, head_of(node, &rounds[0]), frame)
         }
         NodeKind::Reward { value, .. } => bind(setup, *value, &joined(*value)?, frame),
         _ => Err(never_sent(node)),
@@ -298,19 +303,42 @@ fn bind(setup: &Setup, id: ValueId, flat: &Tensor, frame: &mut Frame) -> Result<
     Ok(())
 }
 
-/// Binds the outputs of a forward call. `head` is its LM head, if it has distributions.
-fn bind_outputs(
+/// The outputs of a forward call or a served one.
+fn outputs_of(node: &Node) -> &[(ForwardOutput, ValueId)] {
+    node.kind.scorings().next().map_or(&[], |(_, outputs)| outputs)
+}
+
+/// The LM head of a forward call that has distributions.
+fn head_of<'f>(node: &Node, frame: &'f Frame) -> Option<&'f Tensor> {
+    outputs_of(node).iter().find_map(|(_, id)| frame.env.distributions.get(id)?.head.as_ref())
+}
+
+/// The numbers that stand for the distribution at one token.
+fn state_width(setup: &Setup, node: &Node) -> Result<i64> {
+    match &node.kind {
+        NodeKind::Forward(forward) => Ok(setup.config(forward.model).hidden as i64),
+        NodeKind::Served(served) => Ok(2 * served.top_k as i64),
+        _ => Err(never_sent(node)),
+    }
+}
+
+/// Binds the outputs of a forward call or a served one. `head` is the LM head of a forward call that has distributions.
+pub fn bind_outputs(
     setup: &Setup,
-    forward: &Forward,
+    node: &Node,
     outputs: Vec<Tensor>,
     head: Option<&Tensor>,
     frame: &mut Frame,
 ) -> Result<()> {
-    for ((output, id), tensor) in forward.outputs.iter().zip(outputs) {
+    for ((output, id), tensor) in outputs_of(node).iter().zip(outputs) {
         if *output != ForwardOutput::Distribution {
             bind(setup, *id, &tensor, frame)?;
             continue;
         }
+        let NodeKind::Forward(forward) = &node.kind else {
+            frame.env.insert_likeliest(setup.graph, *id, tensor.f_to_device(Device::Cpu)?);
+            continue;
+        };
         let addresses = addresses(tensor.size()[0] as usize);
         let distributions =
             Distributions::new(tensor, head.ok_or_else(missing_result)?, setup.config(forward.model), forward);
@@ -321,20 +349,20 @@ fn bind_outputs(
 
 /// Output `index` of a forward call from the parcels of its senders, which have their responses in order.
 fn joined_output(
-    (setup, forward, index): (&Setup, &Forward, usize),
+    (setup, node, index): (&Setup, &Node, usize),
     parcels: &[Parcel],
     sender: impl Fn(Slot) -> Option<usize>,
     frame: &Frame,
 ) -> Result<Tensor> {
-    let (output, id) = forward.outputs[index];
+    let (output, id) = outputs_of(node)[index];
     if !per_token(output) {
         return Ok(parcels[0][index].shallow_clone());
     }
 
     let mut received = Tensor::f_cat(&Vec::from_iter(parcels.iter().map(|parcel| &parcel[index])), 0)?;
     if output == ForwardOutput::Distribution {
-        let hidden = setup.config(forward.model).hidden as i64;
-        received = received.f_view([received.size()[0] / hidden, hidden])?;
+        let width = state_width(setup, node)?;
+        received = received.f_view([received.size()[0] / width, width])?;
     }
 
     // Reorder the tokens from the order of the senders to that of the responses.

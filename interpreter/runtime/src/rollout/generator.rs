@@ -221,7 +221,8 @@ impl<'a> Generator<'a> {
         let SamplingRound { id, call, .. } = round;
         let has_prefix = call.node.kind.start().prefix.is_some();
         let rescores_all = call.node.kind.needs_rescoring();
-        if (rescores_all || has_prefix || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
+        let is_read = self.setup.graph.reads(call.rollout, Member::Logp) || call.node.kind.top_logprobs() > 0;
+        if (rescores_all || has_prefix || !inexact.is_empty() || call.node.kind.rescores_likeliest()) && is_read {
             for model in [call.model].into_iter().chain(call.node.kind.other_models()) {
                 round.model = model;
                 round.rescore(copies.sampler(id, model)?, |response| rescores_all || inexact.contains(&response))?;

@@ -136,7 +136,7 @@ impl Assignment {
             let samplers = self.sampling.ranks().filter(move |rank| self.replica(*rank) == Some(slot.holder(replicas)));
             samplers.map(move |rank| Move { item, from: slot.holder(holders), to: rank - self.mesh.first })
         });
-        rollout.without_routing().moved(&Routes::new(mesh, moves), Contents::Logp)
+        rollout.without_routing().moved(&Routes::new(mesh, moves), Contents::Likeliest)
     }
 
     /// Whether a global rank is the first of a replica that samples.

@@ -9,6 +9,7 @@ use rlhf_text::{Conversation, Message, Tokenizer};
 use rlhf_workers::reward::ResponseTexts;
 
 use super::episode;
+use crate::expr::likeliest_tensor;
 use crate::fault::Result;
 use crate::frame::{Frame, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
@@ -52,6 +53,7 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
         Vec::from_iter(held.map(|response| response.text(&rule.tokenizer))).concat()
     };
 
+    let mut stored = vec![];
     for (member, id) in members {
         let axes = || graph.value(*id).ty.axes.clone();
         let numbers = |numbers: Vec<f64>| Value::from_f64(axes(), &numbers, shapes);
@@ -74,6 +76,10 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
         let value = match member {
             Member::Text | Member::Answer | Member::Thought => texts(&|_, response| rule.member(*member, response)),
             Member::Logp => Value::num(axes(), &sampled.logp()),
+            Member::Likeliest(_) => {
+                stored.push(*id);
+                continue;
+            }
             Member::Age => {
                 numbers(sampled.own().flat_map(|(_, response)| &response.ages).map(|age| f64::from(*age)).collect())?
             }
@@ -122,6 +128,12 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
             Member::History => chats(&|r, response| history(sampled.chat(r), response, &rule.tokenizer)),
         };
         frame.env.values.insert(*id, value);
+    }
+
+    for id in stored {
+        let k = graph.maker(sampled.id).map_or(1, NodeKind::top_logprobs);
+        let likeliest = likeliest_tensor(sampled.own().flat_map(|(_, response)| &response.likeliest), k);
+        frame.env.insert_likeliest(graph, id, likeliest);
     }
 
     episode::metrics::report(setup, &sampled, frame)?;

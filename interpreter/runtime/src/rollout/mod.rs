@@ -27,7 +27,7 @@
 //! | | `sampling_round` | the batches and responses of one round, through all steps |
 //! | | `open_responses` | the responses between rounds, and their stored form |
 //! | sample | `sampler` | the interface of samplers, and local decoding |
-//! | | `engines/` | inference servers and their weight sync |
+//! | | `engines/` | inference servers, their weight sync, and the calls of served models |
 //! | | `episode/` | environments and agents |
 //! | finish | `holders` | the division among replicas, and the transfer to holders and to other sections |
 //! | | `members` | a rollout's members as values |
@@ -95,7 +95,7 @@ use rlhf_workers::reward::{self, Python};
 
 pub(crate) use answer::answer;
 pub(crate) use derived::select;
-pub(crate) use engines::Engines;
+pub(crate) use engines::{Engines, ServedModels};
 pub(crate) use episode::Environments;
 pub(crate) use generator::Generator;
 pub(crate) use holders::{from_parcels, join_rounds, synthesize, to_parcel};

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use rlhf_workers::engine::Candidate;
 use serde::{Deserialize, Serialize};
 use tch::{Kind, Tensor};
 
@@ -30,6 +31,11 @@ pub struct OpenResponse {
     pub given: usize,
     #[serde(skip)]
     pub logp: Vec<f32>,
+    /// The `top_logprobs` likeliest tokens of each position.
+    #[serde(skip)]
+    pub likeliest: Vec<Candidate>,
+    #[serde(default)]
+    pub top_logprobs: usize,
     #[serde(skip)]
     pub routing: RoutingRecords,
     /// Whether its last token is an EOS token or completes a stop string.
@@ -65,6 +71,8 @@ impl OpenResponses {
             let mut routing = &routing[..];
             for (key, index, length, mut response) in entries {
                 (response.tokens, response.logp) = token_words::unpack(&mut rest, length)?;
+                let (ids, logp) = token_words::unpack(&mut rest, length.saturating_mul(response.top_logprobs))?;
+                response.likeliest = ids.into_iter().zip(logp).collect();
                 response.routing = token_words::unpack_routing(&mut routing)?;
                 batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
             }
@@ -104,6 +112,8 @@ impl OpenResponses {
             for (index, response) in &batch.responses {
                 entries.push((*key, *index, response.tokens.len(), response));
                 words.extend(token_words::pack(&response.tokens, &response.logp));
+                let (ids, logp): (Vec<_>, Vec<_>) = response.likeliest.iter().copied().unzip();
+                words.extend(token_words::pack(&ids, &logp));
             }
         }
 

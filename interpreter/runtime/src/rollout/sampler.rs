@@ -3,6 +3,7 @@
 use rlhf_graph::diag::Code;
 use rlhf_graph::{ModelId, NodeId};
 use rlhf_plan::estimate::lengths::RolloutLengths;
+use rlhf_workers::engine::Candidate;
 
 use super::episode::{Episodes, OpenEpisode, with_environment};
 use crate::counts::{self, Payload};
@@ -39,6 +40,8 @@ pub struct SampleCall<'a> {
 #[derive(Default)]
 pub struct Sampled {
     pub generated: Generated,
+    /// The likeliest tokens at each new token, if an engine was asked for them.
+    pub likeliest: Vec<Candidate>,
     /// One per response if the call has an environment.
     pub episodes: Vec<OpenEpisode>,
     /// Warnings; those about episodes are on the rank that ran the environment.

@@ -16,6 +16,7 @@ use rlhf_comm::{Combine, Group};
 use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope, With};
 use rlhf_kernels::philox;
 use rlhf_text::{Message, Tokenizer};
+use rlhf_workers::engine::ABSENT;
 use tch::Tensor;
 
 use super::beginnings::Beginnings;
@@ -127,9 +128,13 @@ impl<'a> SamplingRound<'a> {
                 let is_plain = fresh.tokens.is_empty() && !fresh.has_ended;
                 fresh.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&fresh.tokens) });
 
+                fresh.top_logprobs = call.node.kind.top_logprobs();
+                fresh.likeliest = vec![ABSENT; fresh.top_logprobs * fresh.tokens.len()];
+
                 let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
                 // A resumed run may have other prompts, if its data or its rewards have changed.
                 let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == fresh.prompt);
+                let begun = begun.filter(|state| state.top_logprobs == fresh.top_logprobs);
                 let unscored = if begun.is_some() { 0 } else { fresh.given };
                 let state = begun.cloned().unwrap_or_else(|| Rc::new(fresh));
 
@@ -219,8 +224,10 @@ impl<'a> SamplingRound<'a> {
     }
 
     /// Appends the sampler's tokens to the responses.
-    pub fn extend(&mut self, Sampled { generated, episodes, .. }: Sampled) {
+    pub fn extend(&mut self, Sampled { generated, likeliest, episodes, .. }: Sampled) {
         let mut logp = generated.logp.into_iter();
+        // Rescoring fills in those that the sampler does not give.
+        let mut likeliest = likeliest.into_iter().chain(std::iter::repeat(ABSENT));
         let mut episodes = episodes.into_iter();
         let mut routing = generated.routing.into_iter();
         for (response, (tokens, finished)) in
@@ -234,6 +241,7 @@ impl<'a> SamplingRound<'a> {
             } else if response.is_due(self.call, self.model) && response.end > response.start {
                 let state = Rc::make_mut(&mut response.state);
                 state.logp.extend(logp.by_ref().take(tokens.len()));
+                state.likeliest.extend(likeliest.by_ref().take(state.top_logprobs * tokens.len()));
                 if let Some(records) = records {
                     // Given tokens have no records, nor have those that an earlier version of rlhf has stored.
                     let missing =
@@ -270,8 +278,8 @@ impl<'a> SamplingRound<'a> {
                 let episode =
                     Episode { retried: lost.retried.clone(), restarted_in: Some(iteration), ..Episode::default() };
                 let episode = Some((episode, Default::default()));
-                response.state =
-                    Rc::new(OpenResponse { prompt: response.state.prompt, episode, ..OpenResponse::default() });
+                let OpenResponse { prompt, top_logprobs, .. } = *response.state;
+                response.state = Rc::new(OpenResponse { prompt, top_logprobs, episode, ..OpenResponse::default() });
                 response.start = 0;
                 response.is_sampled = false;
             }
@@ -319,10 +327,11 @@ impl<'a> SamplingRound<'a> {
 
     /// Computes log-probabilities by a forward pass with `model`, the weights that sampled. Two kinds of tokens need
     /// that: the given tokens of new responses, and this round's tokens in responses that are `inexact`. `inexact`
-    /// takes an index into `self.responses`. Collective over the call's mesh.
+    /// takes an index into `self.responses`. The same pass gives the likeliest tokens that the sampler has not. Collective over the call's mesh.
     pub fn rescore(&mut self, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
         let setup = self.call.setup;
         let mesh = &*model.groups.all;
+        let lacks_likeliest = self.call.node.kind.rescores_likeliest();
         for (batch_index, batch) in self.batches.iter().enumerate() {
             // All replicas agree on the responses to rescore.
             let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
@@ -330,8 +339,9 @@ impl<'a> SamplingRound<'a> {
                 if response.batch != batch_index {
                     continue;
                 }
-                flags[response.index] =
-                    i64::from(response.unscored > 0 || response.end > response.start && inexact(position));
+                flags[response.index] = i64::from(
+                    response.unscored > 0 || response.end > response.start && (lacks_likeliest || inexact(position)),
+                );
             }
             let flags = Tensor::f_from_slice(&flags)?;
             unwind_if_lost(mesh.all_reduce(&flags, Combine::Sum));
@@ -350,12 +360,18 @@ impl<'a> SamplingRound<'a> {
                     continue;
                 }
                 let is_foreign = response.tokens_of_others(self.call, self.model);
-                let logp = &mut Rc::make_mut(&mut response.state).logp;
-                let end = if inexact(position) { logp.len() } else { response.start };
-                let scored = &scored.held(response.index)?.logp;
-                for token in response.start - response.unscored..end {
-                    if is_foreign.get(token) != Some(&true) {
-                        logp[token] = scored[token];
+                let OpenResponse { logp, likeliest, top_logprobs: k, .. } = Rc::make_mut(&mut response.state);
+                let scored = scored.held(response.index)?;
+                let is_inexact = inexact(position);
+                let tokens = response.start - response.unscored..logp.len();
+                for token in tokens.filter(|token| is_foreign.get(*token) != Some(&true)) {
+                    let is_replaced = is_inexact || token < response.start;
+                    if is_replaced {
+                        logp[token] = scored.logp[token];
+                    }
+                    if is_replaced || lacks_likeliest {
+                        let candidates = *k * token..*k * (token + 1);
+                        likeliest[candidates.clone()].copy_from_slice(&scored.likeliest[candidates]);
                     }
                 }
             }
@@ -393,7 +409,13 @@ impl<'a> SamplingRound<'a> {
                 Response::sampled(sampled.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
             (
                 sampled.index,
-                Response { text: sampled.text.clone(), given: state.given, routing: state.routing.clone(), ..response },
+                Response {
+                    text: sampled.text.clone(),
+                    given: state.given,
+                    likeliest: state.likeliest.clone(),
+                    routing: state.routing.clone(),
+                    ..response
+                },
                 state.finished,
             )
         };

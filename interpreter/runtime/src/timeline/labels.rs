@@ -39,7 +39,7 @@ fn of_call(setup: &Setup, id: NodeId) -> TimedSpan {
     let node = setup.graph.dag.node(id);
     let kind = match node.kind {
         NodeKind::Generate { .. } => Some(Activity::Generate),
-        NodeKind::Forward(_) => Some(Activity::Score),
+        NodeKind::Forward(_) | NodeKind::Served(_) => Some(Activity::Score),
         NodeKind::Reward { .. } => Some(Activity::Reward),
         NodeKind::Train(_) => Some(Activity::Train),
         _ => None,

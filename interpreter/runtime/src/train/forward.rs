@@ -37,7 +37,8 @@ pub fn forward(setup: &Setup, nodes: &[NodeId], model: &Model, frame: &mut Frame
     for (id, forward) in nodes.iter().zip(&forwards) {
         let rollout = frame.input(graph, forward)?;
         setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
-        needed.push(needed::in_node(setup, *id, forward, frame, &*model.groups.all)?);
+        let responses = needed::responses_read(setup, *id, rollout, frame, &*model.groups.all)?;
+        needed.push(Needed { responses, ..Needed::all(rollout) });
         rollouts.push(rollout.clone());
     }
 
@@ -73,7 +74,7 @@ fn bind(graph: &Graph, forward: &Forward, model: &Model, results: CallResults, f
 }
 
 /// Replaces the sampled log-probabilities of some `responses` of a `generate` node by those of a forward pass with `model`, the
-/// weights that sampled. Collective over the node's mesh.
+/// weights that sampled, and likewise their likeliest tokens if the node stores those. Collective over the node's mesh.
 pub fn rescore(
     (setup, id): (&Setup, NodeId),
     model: &Model,
@@ -85,11 +86,13 @@ pub fn rescore(
     let NodeKind::Generate { model: sampler, sampling, .. } = &node.kind else {
         return Err(Fault::internal("expected a `Generate` node"));
     };
+    let k = node.kind.top_logprobs();
+    let outputs = [ForwardOutput::Logp].into_iter().chain((k > 0).then_some(ForwardOutput::Distribution));
     let forward = Forward {
         model: *sampler,
         rollout: rollout.id,
-        // The output is bound to no value.
-        outputs: vec![(ForwardOutput::Logp, ValueId(u32::MAX))],
+        // The outputs are bound to no value.
+        outputs: outputs.map(|output| (output, ValueId(u32::MAX))).collect(),
         temperature: sampling.temperature,
         truncation: sampling.scored_truncation(),
         span: node.span,
@@ -99,12 +102,17 @@ pub fn rescore(
     let picked = rollout.pick(rollout.id, responses, group);
     let needed = Needed::all(&picked);
     let scorer = Scorer { setup, model, layout: setup.layout(id) };
-    let (.., logp) = scorer.compute(&[forward], &[picked], &[needed], shapes)?.remove(0).remove(0);
+    let results = scorer.compute(from_ref(&forward), &[picked], &[needed], shapes)?.remove(0);
 
-    let mut logp = Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?.into_iter();
+    let mut logp = Vec::<f32>::try_from(results[0].2.f_to_kind(Kind::Float)?)?.into_iter();
+    let likeliest = results.get(1).map_or(Ok(vec![]), |(.., states)| {
+        Distributions::new(states.shallow_clone(), &model.whole_head(), &model.config, &forward).likeliest(k)
+    });
+    let mut likeliest = likeliest?.into_iter();
     for response in responses {
         if let Some(held) = rollout.held[*response].as_mut().map(Rc::make_mut) {
             held.logp = logp.by_ref().take(held.tokens.len()).collect();
+            held.likeliest = likeliest.by_ref().take(k * held.tokens.len()).collect();
         }
     }
     Ok(())

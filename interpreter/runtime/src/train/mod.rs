@@ -44,6 +44,7 @@ pub(crate) use forward::{forward, rescore};
 pub use loss::forward_backward;
 use micro_batches::Batching;
 pub(crate) use model_changes::ModelChanges;
+pub(crate) use needed::responses_read;
 pub use step::{OptimizerStep, RoutingMetrics, Update, update};
 
 /// A schedule that ends at 0 may fall below it by this much through rounding.

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_graph::{AxisId, ExprRef, Forward, ForwardOutput, Graph, NodeId, NodeKind, Op, Scope, TextOp, Train, ValueId};
+use rlhf_graph::{
+    AxisId, ExprRef, Forward, ForwardOutput, Graph, NodeId, NodeKind, Op, RolloutId, Scope, TextOp, Train, ValueId,
+};
 use rlhf_plan::micro_batch::Lengths;
 use tch::{Kind, Tensor};
 
@@ -18,6 +20,9 @@ use crate::inspect;
 use crate::model::Model;
 use crate::setup::Setup;
 use crate::sizes::SIZES;
+
+/// The outputs that a call requests.
+type Requested = [(ForwardOutput, ValueId)];
 
 /// The part of a rollout that a forward call computes.
 #[derive(Clone, Debug)]
@@ -59,7 +64,9 @@ pub fn in_update(
     factors: Factors,
 ) -> Result<Vec<Needed>> {
     let mut env = env.clone();
-    env.values.retain(|value, _| !train.forwards.iter().flat_map(output_values).any(|output| output == *value));
+    env.values.retain(|value, _| {
+        !train.forwards.iter().flat_map(|forward| output_values(&forward.outputs)).any(|output| output == *value)
+    });
     let roots = Vec::from_iter(train.roots());
     let calls = || train.forwards.iter().zip(rollouts);
 
@@ -73,38 +80,52 @@ pub fn in_update(
         });
     }
     let always = always_read(graph, train.roots());
-    if factors == Factors::Ignored || train.forwards.iter().all(|forward| is_among(forward, &always)) {
+    if factors == Factors::Ignored || train.forwards.iter().all(|forward| is_among(&forward.outputs, &always)) {
         return Ok(needed);
     }
 
     let mut demand = Demand::new(graph, &env, factors);
     demand.add(&roots, &ResponseMask::All, &ResponseMask::All)?;
-    if demand.products().is_empty() || demand.holds_for(&with_placeholders(graph, &env, calls())?)? {
+    if demand.products().is_empty()
+        || demand.holds_for(&with_placeholders(
+            graph,
+            &env,
+            calls().map(|(forward, rollout)| (&forward.outputs[..], rollout)),
+        )?)?
+    {
         for (needed, forward) in needed.iter_mut().zip(&train.forwards) {
-            needed.responses = flags(&demand, forward, &graph.rollout(forward.rollout).axes(), &env)?;
+            needed.responses = flags(&demand, &forward.outputs, &graph.rollout(forward.rollout).axes(), &env)?;
         }
     }
     Ok(needed)
 }
 
-/// What a forward node computes, as far as the values before it tell. Collective over its `mesh`.
-pub fn in_node(setup: &Setup, id: NodeId, forward: &Forward, frame: &Frame, mesh: &dyn Group) -> Result<Needed> {
+/// Whether each response of its `input` has to be scored by a forward node or a served one, as far as the values before it tell.
+/// Collective over its `mesh`.
+pub fn responses_read(
+    setup: &Setup,
+    id: NodeId,
+    input: &Rollout,
+    frame: &Frame,
+    mesh: &dyn Group,
+) -> Result<Vec<bool>> {
     let graph = setup.graph;
-    let all = Needed::all(frame.input(graph, forward)?);
-    if !skips_responses(setup) || !may_skip(graph, id, forward) || all.responses.is_empty() {
+    let all = vec![true; input.infos.len()];
+    let Some((rollout, outputs)) = graph.dag.node(id).kind.scorings().next() else { return Ok(all) };
+    if !skips_responses(setup) || !may_skip(graph, id, outputs) || all.is_empty() {
         return Ok(all);
     }
 
     // The analysis looks ahead. If an expression fails, it does so on the whole section, and its own node reports that.
-    let responses = match tch::no_grad(|| read_by_step(graph, forward, frame)) {
-        Err(fault) if fault.lost.is_none() => all.responses,
+    let responses = match tch::no_grad(|| read_by_step(graph, rollout, outputs, frame)) {
+        Err(fault) if fault.lost.is_none() => all,
         responses => responses?,
     };
 
     // The sections of a mesh may know different values.
     let votes = Tensor::from_slice(&responses).to_kind(Kind::Int64);
     mesh.all_reduce(&votes, Combine::Max)?;
-    Ok(Needed { responses: Vec::try_from(votes.gt(0))?, prompts: all.prompts })
+    Ok(Vec::try_from(votes.gt(0))?)
 }
 
 /// The positions of a minibatch's selected rows, by forward call.
@@ -132,12 +153,12 @@ pub fn reads_nothing(graph: &Graph, train: &Train, env: &Env) -> Result<bool> {
 fn selected_rows(graph: &Graph, roots: &[ExprRef], forward: &Forward, env: &Env) -> Result<Vec<usize>> {
     let mut demand = Demand::new(graph, env, Factors::Ignored);
     demand.add(roots, &ResponseMask::All, &ResponseMask::All)?;
-    let is_read = flags(&demand, forward, &[graph.rollout(forward.rollout).rows], env)?;
+    let is_read = flags(&demand, &forward.outputs, &[graph.rollout(forward.rollout).rows], env)?;
     Ok((0..is_read.len()).filter(|row| is_read[*row]).collect())
 }
 
 /// Whether the program leaves any chance that a response of a forward node is not read.
-fn may_skip(graph: &Graph, id: NodeId, forward: &Forward) -> bool {
+fn may_skip(graph: &Graph, id: NodeId, outputs: &Requested) -> bool {
     // Before the condition of `rounds:`, the batch is not complete.
     let order = graph.order(Scope::Step);
     let condition = graph.refill.and_then(|refill| graph.node_of(refill.condition));
@@ -150,7 +171,7 @@ fn may_skip(graph: &Graph, id: NodeId, forward: &Forward) -> bool {
         NodeKind::Train(Train { over: Some(rows), .. }) if graph.origin(*rows) != *rows => vec![],
         kind => kind.exprs(),
     });
-    !is_among(forward, &always_read(graph, readers.chain(reported(graph))))
+    !is_among(outputs, &always_read(graph, readers.chain(reported(graph))))
 }
 
 /// The expressions that the step logs or asserts, and the rewards that `samples.jsonl` shows.
@@ -161,25 +182,27 @@ fn reported(graph: &Graph) -> Vec<ExprRef> {
 }
 
 /// For each response of a forward node, whether the rest of the step reads it.
-fn read_by_step(graph: &Graph, forward: &Forward, frame: &Frame) -> Result<Vec<bool>> {
+fn read_by_step(graph: &Graph, rollout: RolloutId, outputs: &Requested, frame: &Frame) -> Result<Vec<bool>> {
     let kinds = Vec::from_iter(graph.order(Scope::Step).into_iter().map(|id| &graph.dag.node(id).kind));
     let in_updates = kinds.iter().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(|kind| kind.exprs());
     let mut env = frame.env.clone();
     env.values.extend(frame.read_ahead.clone());
     bind_names(graph, in_updates, &mut env)?;
 
-    let axes = graph.rollout(forward.rollout).axes();
+    let axes = graph.rollout(rollout).axes();
     let demand = step_demand(graph, &env, Factors::ElementWise)?;
     if !demand.products().is_empty() {
-        let calls = kinds.iter().flat_map(|kind| kind.forwards());
-        let calls = calls.filter_map(|call| Some((call, frame.input(graph, call).ok()?)));
-        let mut placeholders = with_placeholders(graph, &env, calls)?;
+        let passes = kinds.iter().flat_map(|kind| kind.forwards());
+        let passes = passes.filter_map(|call| Some((&call.outputs[..], frame.input(graph, call).ok()?)));
+        let served = kinds.iter().filter_map(|kind| kind.served());
+        let served = served.filter_map(|call| Some((&call.outputs[..], frame.rollout(graph, call.rollout).ok()?)));
+        let mut placeholders = with_placeholders(graph, &env, passes.chain(served))?;
         bind_names(graph, demand.products(), &mut placeholders)?;
         if demand.products().iter().any(|product| joins_texts(graph, *product)) || !demand.holds_for(&placeholders)? {
-            return flags(&step_demand(graph, &env, Factors::Conditions)?, forward, &axes, &env);
+            return flags(&step_demand(graph, &env, Factors::Conditions)?, outputs, &axes, &env);
         }
     }
-    flags(&demand, forward, &axes, &env)
+    flags(&demand, outputs, &axes, &env)
 }
 
 /// The reads of all nodes, metrics and assertions of the step.
@@ -229,11 +252,11 @@ fn joins_texts(graph: &Graph, root: ExprRef) -> bool {
 fn with_placeholders<'c>(
     graph: &Graph,
     env: &Env,
-    calls: impl Iterator<Item = (&'c Forward, &'c Rollout)>,
+    calls: impl Iterator<Item = (&'c Requested, &'c Rollout)>,
 ) -> Result<Env> {
     let mut env = env.clone();
-    for (forward, rollout) in calls {
-        for (output, id) in &forward.outputs {
+    for (requested, rollout) in calls {
+        for (output, id) in requested {
             if *output != ForwardOutput::Distribution && !env.values.contains_key(id) {
                 let placeholder = outputs::placeholder(*output, rollout, Kind::Double);
                 env.values.insert(*id, outputs::value(graph, *id, &placeholder, &env.shapes)?);
@@ -244,16 +267,16 @@ fn with_placeholders<'c>(
 }
 
 /// For each element over `axes`, whether any output of a call is read.
-fn flags(demand: &Demand, forward: &Forward, axes: &[AxisId], env: &Env) -> Result<Vec<bool>> {
+fn flags(demand: &Demand, outputs: &Requested, axes: &[AxisId], env: &Env) -> Result<Vec<bool>> {
     let union =
-        output_values(forward).try_fold(ResponseMask::Nothing, |union, value| union.or(&demand.of(value), &env.shapes));
+        output_values(outputs).try_fold(ResponseMask::Nothing, |union, value| union.or(&demand.of(value), &env.shapes));
     union?.flags(axes, &env.shapes)
 }
 
-fn is_among(forward: &Forward, values: &BTreeSet<ValueId>) -> bool {
-    output_values(forward).any(|value| values.contains(&value))
+fn is_among(outputs: &Requested, values: &BTreeSet<ValueId>) -> bool {
+    output_values(outputs).any(|value| values.contains(&value))
 }
 
-fn output_values(forward: &Forward) -> impl Iterator<Item = ValueId> {
-    forward.outputs.iter().map(|(_, value)| *value)
+fn output_values(outputs: &Requested) -> impl Iterator<Item = ValueId> {
+    outputs.iter().map(|(_, value)| *value)
 }

@@ -160,6 +160,7 @@ const LOSSES: &[(&[&str], &str, Per, &str)] = &[
     (&["std.kl"], "k1(lp, ref)", Per::Token, "lp"),
     (&["std.kl"], "k2(lp, ref)", Per::Token, "lp"),
     (&["std.kl"], "full_kl(renormalised(lp, T), renormalised(ref, T), T)", Per::Response, "lp"),
+    (&["std.kl"], "top_kl(renormalised(lp, T) + lp - 1, renormalised(ref, T) - 1, T)", Per::Response, "lp"),
     (&["std.kl"], "full_jsd(ref, lp, T, 0.3)", Per::Response, "lp"),
     (&["std.kl"], "k3(lp, ref, limit: 0.3, cap: 0.05)", Per::Token, "lp"),
     (&["std.kl"], "absolute(lp, ref)", Per::Token, "lp"),

@@ -1,6 +1,9 @@
-//! Client of a vLLM or SGLang server: the handshake, retries and errors. `weights` loads weights, and `sampling` samples.
+//! Client of a vLLM or SGLang server: the handshake, retries and errors. `weights` loads weights, `sampling` samples, and
+//! `scoring` scores given tokens.
 
+mod likeliest;
 mod sampling;
+mod scoring;
 mod weights;
 
 use std::sync::Arc;
@@ -18,7 +21,9 @@ use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::service::outage::{Outage, sleep_until};
 use crate::service::{MissingKey, Service};
+pub use likeliest::{ABSENT, Candidate};
 pub use sampling::{MAX_BANNED, SampleRequest, SampledResponse};
+pub use scoring::ScoredTokens;
 pub use weights::{LABEL_PREFIX, TensorInfo, WeightVersion};
 
 /// Attempts of a request that times out, is interrupted or gets a server error.
@@ -45,8 +50,22 @@ pub struct Server {
 }
 
 impl Server {
-    /// The handshake: waits for the server at `url`, reads its release and context length, and tries its keys.
+    /// The handshake with a server that will get weights: [`Server::reach`], and a trial of the key that loads them.
     pub fn connect(declared: &Engine, url: &str) -> Result<Server> {
+        let server = Server::reach(declared, url)?;
+        let resume_route = match server.kind {
+            EngineKind::Vllm => "/resume",
+            EngineKind::Sglang => "/continue_generation",
+        };
+
+        // Resuming needs the same rights as loading weights, and changes nothing on a running server.
+        server.request(|| server.command(resume_route, json!({})))?;
+        server.label()?;
+        Ok(server)
+    }
+
+    /// Waits for the server at `url`, and reads its release and context length.
+    pub fn reach(declared: &Engine, url: &str) -> Result<Server> {
         let span = declared.span;
         let timeout = Some(declared.timeout);
         let client = |key: Option<&str>| {
@@ -72,9 +91,9 @@ impl Server {
             failures: Arc::default(),
         };
 
-        let (ready_route, info_route, resume_route) = match server.kind {
-            EngineKind::Vllm => ("/health", "/version", "/resume"),
-            EngineKind::Sglang => ("/ready", "/server_info", "/continue_generation"),
+        let (ready_route, info_route) = match server.kind {
+            EngineKind::Vllm => ("/health", "/version"),
+            EngineKind::Sglang => ("/ready", "/server_info"),
         };
         server.request(|| server.get(ready_route))?;
         let info = server.request(|| server.get(info_route))?;
@@ -87,11 +106,6 @@ impl Server {
             info["max_req_input_len"].as_u64().map(|prompt| prompt.saturating_add(1)),
         ];
         server.context = limits.into_iter().flatten().min().map_or(usize::MAX, |tokens| tokens.max(2) as usize);
-
-        // Test the admin key now. Resuming needs the same rights as loading weights, and changes nothing on a running
-        // server.
-        server.request(|| server.command(resume_route, json!({})))?;
-        server.label()?;
         Ok(server)
     }
 
@@ -153,6 +167,9 @@ impl Server {
 
     fn refusal(&self, failure: Failure) -> Box<Diagnostic> {
         let help = match (failure.status, self.kind) {
+            (Some(400), EngineKind::Vllm) if failure.what.contains("logprobs") => {
+                "vLLM returns 20 log-probabilities for a token, unless it has `--max-logprobs`; `rlhf check` prints the command"
+            }
             (Some(401 | 403), EngineKind::Vllm) => "`token: \"NAME\"` names the environment variable with its key",
             (Some(401 | 403), EngineKind::Sglang) => {
                 "SGLang loads weights only with `--admin-api-key`. `admin: \"NAME\"` names the environment variable with that key, \
@@ -171,4 +188,9 @@ impl Server {
     fn error(&self, message: String, help: &str) -> Box<Diagnostic> {
         Box::new(Diagnostic::error(Code::EngineFailed, self.span, message).help(help))
     }
+}
+
+/// Whether a server has given up a request, as it does when it pauses.
+fn is_aborted(reply: &Json) -> bool {
+    reply["choices"][0]["finish_reason"] == "abort" || reply["meta_info"]["finish_reason"]["type"] == "abort"
 }

@@ -7,6 +7,7 @@ use rlhf_base::Result;
 use rlhf_graph::EngineKind;
 use serde_json::{Value as Json, json};
 
+use super::likeliest::{self, BYTES_PER_CANDIDATE, Candidate};
 use super::{Server, WeightVersion};
 use crate::cause::Cause;
 use crate::failure::Failure;
@@ -36,6 +37,8 @@ pub struct SampleRequest {
     /// Ids that may not be sampled, at most [`MAX_BANNED`].
     pub banned: Vec<u32>,
     pub seed: u32,
+    /// The number of likeliest tokens to report at each position.
+    pub top_logprobs: usize,
 }
 
 /// A sampled response with its log-probabilities.
@@ -44,6 +47,8 @@ pub struct SampledResponse {
     /// The token ids; never empty.
     pub tokens: Vec<u32>,
     pub logp: Vec<f32>,
+    /// The likeliest tokens of each position, as many as the request asks for.
+    pub likeliest: Vec<Candidate>,
 }
 
 impl Server {
@@ -58,7 +63,9 @@ impl Server {
     ) -> Result<Option<SampledResponse>> {
         let (route, body) = self.sampling_request(request, version);
         let service = self.service.route(route);
-        let max_bytes = REPLY_BYTES_PER_TOKEN * (request.prompt.len() + request.max_tokens) as u64 + REPLY_BASE_BYTES;
+        let max_bytes = REPLY_BYTES_PER_TOKEN * (request.prompt.len() + request.max_tokens) as u64
+            + BYTES_PER_CANDIDATE * (request.top_logprobs * request.max_tokens) as u64
+            + REPLY_BASE_BYTES;
 
         let may_have_restarted = || self.failures() > failures;
         let reply = self.retried(|| {
@@ -66,8 +73,7 @@ impl Server {
                 return Ok(None);
             }
             let reply = service.ask(&body, max_bytes)?;
-            if reply["choices"][0]["finish_reason"] == "abort" || reply["meta_info"]["finish_reason"]["type"] == "abort"
-            {
+            if super::is_aborted(&reply) {
                 return Err(Failure { cause: Cause::Transient, ..service.bad_reply("an aborted response") });
             }
             Ok(Some(reply))
@@ -85,7 +91,7 @@ impl Server {
 
         let labels = self.labels(&reply);
         let sampled = self
-            .read(&reply)
+            .read(&reply, request.top_logprobs)
             .filter(|sampled| !labels.is_empty() && (1..=request.max_tokens).contains(&sampled.tokens.len()));
         let Some(sampled) = sampled else {
             let problem = format!(
@@ -130,13 +136,16 @@ impl Server {
                     "max_tokens": request.max_tokens,
                     "min_tokens": request.min_tokens,
                     "seed": request.seed,
-                    "logprobs": 0,
+                    "logprobs": request.top_logprobs,
                     "return_token_ids": true,
                     "return_weight_versions": true,
                     "model": version.adapter,
                     "stop": request.stop[..request.stop.len().min(VLLM_STOPS)],
                 });
                 extend(&mut settings, engine_fields);
+                if request.top_logprobs > 0 {
+                    settings["return_tokens_as_token_ids"] = true.into();
+                }
                 ("/v1/completions", settings)
             }
             EngineKind::Sglang => {
@@ -148,12 +157,15 @@ impl Server {
                     "stop": request.stop[..request.stop.len().min(SGLANG_STOPS)],
                 });
                 extend(&mut settings, engine_fields);
-                let body = json!({
+                let mut body = json!({
                     "input_ids": request.prompt,
                     "sampling_params": settings,
                     "return_logprob": true,
                     "lora_path": version.adapter,
                 });
+                if request.top_logprobs > 0 {
+                    body["top_logprobs_num"] = request.top_logprobs.into();
+                }
                 ("/generate", body)
             }
         }
@@ -170,7 +182,7 @@ impl Server {
         }
     }
 
-    fn read(&self, reply: &Json) -> Option<SampledResponse> {
+    fn read(&self, reply: &Json, top_logprobs: usize) -> Option<SampledResponse> {
         let pairs: Vec<(&Json, &Json)> = match self.kind {
             EngineKind::Vllm => {
                 let choice = &reply["choices"][0];
@@ -194,8 +206,17 @@ impl Server {
             let logp = logp.as_f64()? as f32;
             logp.is_finite().then_some((id, logp))
         };
-        let (tokens, logp) = pairs.into_iter().map(parse_pair).collect::<Option<_>>()?;
-        Some(SampledResponse { tokens, logp })
+        let (tokens, logp): (Vec<_>, _) = pairs.into_iter().map(parse_pair).collect::<Option<_>>()?;
+
+        let mut likeliest = vec![];
+        for position in (0..tokens.len()).filter(|_| top_logprobs > 0) {
+            let candidates = match self.kind {
+                EngineKind::Vllm => likeliest::of_vllm(&reply["choices"][0]["logprobs"]["top_logprobs"][position]),
+                EngineKind::Sglang => likeliest::of_sglang(&reply["meta_info"]["output_top_logprobs"][position]),
+            };
+            likeliest.extend(likeliest::best(candidates?, top_logprobs));
+        }
+        Some(SampledResponse { tokens, logp, likeliest })
     }
 }
 

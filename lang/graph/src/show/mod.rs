@@ -123,6 +123,7 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             format!("move {} towards {}", graph.model(*model).name, graph.model(*toward).name)
         }
         NodeKind::Forward(forward) => format!("score by {}", version(graph, forward.model, node.scope)),
+        NodeKind::Served(served) => format!("score by {} in {}", served.model.name, served.model.engine.kind.name()),
         NodeKind::Reward { reward, .. } => {
             format!("reward {}", graph.rewards[reward.0 as usize].name)
         }

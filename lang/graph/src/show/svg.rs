@@ -126,7 +126,7 @@ fn draw_node(
     let (fill, stroke) = match node.kind {
         NodeKind::Load { .. } | NodeKind::Latest { .. } => ("#f3f0e6", "#a89a6c"),
         NodeKind::Generate { .. } | NodeKind::Answer { .. } | NodeKind::Select { .. } => ("#e5effa", "#4a7fb5"),
-        NodeKind::Forward(_) => ("#e9f5ee", "#4c9a6d"),
+        NodeKind::Forward(_) | NodeKind::Served(_) => ("#e9f5ee", "#4c9a6d"),
         NodeKind::Reward { .. } => ("#fbeede", "#c98a3c"),
         NodeKind::Map { .. } => ("#f4f4f6", "#8a8a96"),
         NodeKind::Next { .. } | NodeKind::Append(_) => ("#f0eaf8", "#8b6cb8"),

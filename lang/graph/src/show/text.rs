@@ -176,7 +176,7 @@ fn write_node(out: &mut String, graph: &Graph, id: NodeId) {
         NodeKind::Generate { members, .. } | NodeKind::Answer { members, .. } | NodeKind::Select { members, .. } => {
             members.iter().map(|(_, v)| typed(v)).collect()
         }
-        NodeKind::Forward(forward) => forward.outputs.iter().map(|(_, v)| typed(v)).collect(),
+        kind @ (NodeKind::Forward(_) | NodeKind::Served(_)) => kind.values().iter().map(typed).collect(),
         NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } => vec![typed(value)],
         NodeKind::Map { expr, value } => {
             push_line(out, format_args!("    {} = {}", typed(value), formula(graph, *expr)));

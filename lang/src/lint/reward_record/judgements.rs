@@ -99,8 +99,8 @@ impl<'a> Judgements<'a> {
             NodeKind::Map { expr, .. } => return self.union(&[*expr]),
             // A reward that is shown other responses still scores this one.
             NodeKind::Reward { args, .. } => Inputs { reads_beyond_response: false, ..self.union(args) },
-            NodeKind::Forward(forward) => Inputs {
-                rollouts: self.sampled(forward.rollout).into_iter().collect(),
+            NodeKind::Forward(_) | NodeKind::Served(_) => Inputs {
+                rollouts: kind.scorings().filter_map(|(rollout, _)| self.sampled(rollout)).collect(),
                 reads_beyond_response: !is_score,
                 ..Inputs::default()
             },

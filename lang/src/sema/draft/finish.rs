@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    AxisId, Case, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority, RolloutId,
-    Scope, ValueId,
+    AxisId, Case, Edge, ExprRef, Forward, ForwardOutput, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority,
+    RolloutId, Scope, ValueId,
 };
 use crate::sema::Sema;
 use crate::sema::rollouts::roles::prefer_trained;
@@ -121,6 +121,13 @@ pub(super) fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
                 forward.outputs.retain(|(_, v)| is_read(v));
                 !forward.outputs.is_empty()
             }
+            NodeKind::Served(served) => {
+                served.outputs.retain(|(_, v)| is_read(v));
+                if served.outputs.iter().all(|(output, _)| *output != ForwardOutput::Distribution) {
+                    served.top_k = 0;
+                }
+                !served.outputs.is_empty()
+            }
             NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } | NodeKind::Map { value, .. } => {
                 is_read(value)
             }
@@ -155,9 +162,7 @@ pub(super) fn add_node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) 
         add_expr_reads(graph, e, reads);
     }
     reads.rollouts.extend(kind.start().source());
-    for forward in kind.forwards() {
-        reads.rollouts.insert(forward.rollout);
-    }
+    reads.rollouts.extend(kind.scorings().map(|(rollout, _)| rollout));
     if let NodeKind::Select { from, .. } = kind {
         reads.rollouts.insert(*from);
     }
@@ -284,6 +289,7 @@ pub(crate) fn renumber(kind: &mut NodeKind, on_expr: &impl Fn(&mut ExprRef), on_
         NodeKind::Next { expr, .. } => on_expr(expr),
         NodeKind::EmaUpdate { rate, .. } => on_expr(rate),
         NodeKind::Forward(forward) => on_forward(forward),
+        NodeKind::Served(served) => served.outputs.iter_mut().for_each(|(_, value)| on_value(value)),
         NodeKind::Latest { otherwise, value, .. } => {
             otherwise.iter_mut().for_each(on_expr);
             on_value(value);

@@ -52,7 +52,8 @@ impl Sema<'_> {
 /// The indices of the step's model calls that are live, but would not be without metrics and zero terms.
 fn calls_without_effect(graph: &Graph, nodes: &[Node]) -> Vec<usize> {
     let is_call = |node: &Node| {
-        node.scope == Scope::Step && matches!(node.kind, NodeKind::Forward(_) | NodeKind::Generate { .. })
+        node.scope == Scope::Step
+            && matches!(node.kind, NodeKind::Forward(_) | NodeKind::Served(_) | NodeKind::Generate { .. })
     };
     let trains = nodes.iter().any(|node| matches!(node.kind, NodeKind::Train(_)));
     if !trains || !nodes.iter().any(is_call) {

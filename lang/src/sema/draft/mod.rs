@@ -34,6 +34,8 @@ pub(crate) struct Draft {
     pub columns: HashMap<(usize, usize), ExprRef>,
     /// Expressions that have a vocabulary axis.
     pub vocabulary: vocabulary::Table,
+    /// The models behind servers.
+    pub served: Vec<crate::graph::ServedModel>,
 }
 
 impl Draft {

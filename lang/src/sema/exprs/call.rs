@@ -92,7 +92,7 @@ impl Sema<'_> {
         }
     }
 
-    fn unnamed_call<T>(&mut self, span: Span, name: &str) -> Option<T> {
+    pub(crate) fn unnamed_call<T>(&mut self, span: Span, name: &str) -> Option<T> {
         let text = self.quote(span);
         let what = if text == "this" { format!("`{name}(…)`") } else { text };
         self.fail(
@@ -293,7 +293,7 @@ impl Sema<'_> {
 
         let type_matches = match (ty.as_str(), val) {
             ("axis" | "axes", _) => return Some(()),
-            ("model", Val::Model(_)) | ("rollout", Val::Rollout(_)) => return Some(()),
+            ("model", Val::Model(_) | Val::Served(_)) | ("rollout", Val::Rollout(_)) => return Some(()),
             ("model" | "rollout", _) => false,
             // A prompt has the axes of its rows, and keeps its settings inside the function.
             ("prompt", _) if self.as_prompt(val).is_some() => return Some(()),
@@ -345,7 +345,7 @@ impl Sema<'_> {
                 other => describe(other),
             },
             Val::Axis(_) | Val::Axes(_) => "an axis",
-            Val::Model(_) => "a model",
+            Val::Model(_) | Val::Served(_) => "a model",
             Val::Rollout(_) => "a rollout",
             Val::Prompt(_) => "a prompt",
             Val::Poison => "unknown",

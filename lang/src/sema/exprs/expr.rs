@@ -20,7 +20,7 @@ impl Sema<'_> {
             Val::Axis(_) | Val::Axes(_) => {
                 ("an axis", "an axis can only be an argument of an operator, as in `mean(x, T)`")
             }
-            Val::Model(_) => ("a model", "pass the model to `generate`, `logp` or `entropy`"),
+            Val::Model(_) | Val::Served(_) => ("a model", "pass the model to `generate`, `logp` or `entropy`"),
             Val::Rollout(_) => ("a rollout", "its members are `.text`, `.logp` and `.finished`"),
             Val::Prompt(_) => ("a prompt", "pass a prompt to `generate` or `answer`"),
         };
@@ -88,7 +88,10 @@ impl Sema<'_> {
             ExprKind::Call { callee, args, axes } => {
                 return self.call(expr.span, callee, args, axes, env);
             }
-            ExprKind::Member { base, member } => {
+            ExprKind::Member { base, member, axes } if !axes.is_empty() => {
+                return self.sampled_distribution((base, member), axes, expr.span, env);
+            }
+            ExprKind::Member { base, member, .. } => {
                 if let Some(batch) = self.named_batch(base, env) {
                     return self.member_column(batch, member, env);
                 }

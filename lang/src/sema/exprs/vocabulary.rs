@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 
-use crate::ast::{Arg, AxisBinder, AxisSize as Size, Name};
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, Name};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{AxisId, AxisSize, Builtin, Elem, ExprRef, ForwardOutput, Op, Reduce, Type};
+use crate::graph::{AxisId, AxisSize, Builtin, Elem, ExprRef, ForwardOutput, Member, NodeKind, Op, Reduce, Type};
 use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::Span;
 
@@ -46,8 +46,73 @@ impl Sema<'_> {
             return None;
         };
         let axis = self.vocabulary_axis(axes, env)?;
+
+        if let Op::Value(value) = self.graph.expr(hidden_states).op
+            && self.served_call_of(value).is_some()
+        {
+            let k = self.stored_tokens(axis, "a server returns", span)?;
+            let served = self.served_call_of(value)?;
+            served.top_k = served.top_k.max(k);
+        }
+        self.along_vocabulary(hidden_states, axis, span)
+    }
+
+    /// Lowers `roll.logp[V: 8]`, the likeliest tokens of the weights that sampled.
+    pub(crate) fn sampled_distribution(
+        &mut self,
+        (base, member): (&Expr, &Name),
+        axes: &[AxisBinder],
+        span: Span,
+        env: &mut Env,
+    ) -> Option<Val> {
+        let rollout = match self.val(base, env)? {
+            Val::Rollout(rollout) if member.text == "logp" => rollout,
+            Val::Poison => return None,
+            _ => {
+                let error =
+                    Diagnostic::error(Code::AxisBracket, span, format!("`.{}` introduces no axis", member.text));
+                return self.fail(
+                    error.help("only `.logp` takes a bracket, as in `roll.logp[V: 8]`; `pick` takes one element"),
+                );
+            }
+        };
+
+        let name = self.graph.rollout(rollout).name.clone();
+        let (problem, help) = match &self.draft.nodes[self.draft.origins[rollout.0 as usize].node].kind {
+            NodeKind::Generate { rollout: own, sampling, .. } if *own == rollout => {
+                if sampling.temperature > 0.0 && sampling.scored_truncation().is_none() {
+                    let axis = self.vocabulary_axis(axes, env)?;
+                    let member = Member::Likeliest(self.stored_tokens(axis, "a sampler stores", span)?);
+                    let stored = self.member_value(rollout, (member, Elem::Float), &format!("{name}.logp[…]"), span);
+                    return self.along_vocabulary(stored, axis, span);
+                }
+                ("is sampled greedily or with `renormalize`", "sample at a temperature above 0, without `renormalize`")
+            }
+            _ => (
+                "is not the result of `generate`",
+                "take the bracket of that result, and select from what you compute with it",
+            ),
+        };
+        let message = format!("`{name}` {problem}, so it has no likeliest tokens");
+        self.fail(Diagnostic::error(Code::AxisBracket, span, message).help(help))
+    }
+
+    /// The size of an axis over stored top-k tokens. Nothing else is known of their distribution, so they must choose the tokens.
+    fn stored_tokens(&mut self, axis: AxisId, source: &str, span: Span) -> Option<usize> {
+        let is_new = !self.draft.vocabulary.top_k_sources.contains_key(&axis);
+        self.graph.most(axis).filter(|_| is_new).or_else(|| {
+            let error = Diagnostic::error(Code::AxisBracket, span, format!("{source} only its own likeliest tokens"));
+            self.fail(
+                error
+                    .help("give their number on a new axis, as in `[K: 16]`; a loaded model can then be read at `[K]`"),
+            )
+        })
+    }
+
+    /// The log-probabilities of a call's distributions along a vocabulary axis.
+    fn along_vocabulary(&mut self, distributions: ExprRef, axis: AxisId, span: Span) -> Option<Val> {
         let full_distribution =
-            self.emit(Op::Vocabulary(axis), vec![hidden_states], self.ty(hidden_states).clone(), span);
+            self.emit(Op::Vocabulary(axis), vec![distributions], self.ty(distributions).clone(), span);
         let is_top_k = self.graph.most(axis).is_some();
         if !is_top_k {
             return Some(Val::Expr(full_distribution));
@@ -128,7 +193,7 @@ impl Sema<'_> {
     }
 
     /// Resolves the bracket of `logp`. A new name introduces an axis: `[V]` over all tokens, `[V: 64]` over the 64
-    /// likeliest. A name that is a vocabulary axis already refers to that axis.
+    /// likeliest, and a param that is 0 gives all. A name that is a vocabulary axis already refers to that axis.
     fn vocabulary_axis(&mut self, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
         let AxisBinder { name, size, span } = binders.first()?;
         let existing = env.find(&name.text).map(|local| local.val.clone());
@@ -138,6 +203,7 @@ impl Sema<'_> {
                 return Some(axis);
             }
             (1, None, None) => None,
+            (1, Some(Size::Fixed(k)), None) if self.names_param(k) && self.is_switched_off(k) => None,
             (1, Some(Size::Fixed(k)), None) => Some(self.integer(k, env, &name.text, (1, MAX_GROUP))?),
             _ => {
                 let error = Diagnostic::error(

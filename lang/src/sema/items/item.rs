@@ -151,6 +151,10 @@ impl Sema<'_> {
                     };
                     self.define(module, &reward_item.name, def);
                 }
+                ItemKind::Model(model_item) if self.is_served(model_item) => {
+                    let def = self.served_model(model_item).map_or(Def::Poison, Def::Served);
+                    self.define(module, &model_item.name, def);
+                }
                 ItemKind::Model(model_item) => {
                     let def = match self.model_kind(model_item) {
                         Some(model) => {

@@ -176,6 +176,8 @@ impl Sema<'_> {
                 label("f32_residual"),
                 label("template"),
                 label("image_tokens"),
+                // Its URL is empty, or the model would be served.
+                label("engine"),
             ],
         };
         let Some(matched) = self.arguments(callee, args, slots) else {
@@ -262,7 +264,8 @@ impl Sema<'_> {
     /// Resolves the argument of `frozen(…)` in the declaration of model `id`.
     fn frozen_model(&mut self, expr: &Expr, id: ModelId) -> Option<ModelId> {
         let mut env = Env::of_program();
-        let Val::Model(origin) = self.val(expr, &mut env)? else {
+        let val = self.val(expr, &mut env)?;
+        let Val::Model(origin) = self.unless_served(val, expr.span)? else {
             let text = self.quote(expr.span);
             return self.fail(Diagnostic::error(
                 Code::WrongModel,
@@ -287,7 +290,7 @@ impl Sema<'_> {
         Some(origin)
     }
 
-    fn dtype(&mut self, expr: &Expr) -> Option<Dtype> {
+    pub(crate) fn dtype(&mut self, expr: &Expr) -> Option<Dtype> {
         let word = self.word(expr, "dtype")?;
         match word.as_str() {
             "f32" => Some(Dtype::F32),

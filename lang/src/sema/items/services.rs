@@ -23,8 +23,16 @@ const RESERVED_FIELDS: [(&str, &str); 6] = [
 ];
 
 impl Sema<'_> {
+    /// The branch that constant conditions choose, as in `if fast then sglang(server) else vllm(server)`.
+    pub(crate) fn chosen_engine<'e>(&mut self, expr: &'e Expr, env: &mut Env) -> Option<&'e Expr> {
+        let ExprKind::If { cond, then, otherwise } = &expr.kind else { return Some(expr) };
+        let branch = if self.bool_of(cond, env, "engine")? { then } else { otherwise };
+        self.chosen_engine(branch, env)
+    }
+
     /// Lowers `vllm(server, timeout: 600)`.
     pub(crate) fn engine(&mut self, expr: &Expr, env: &mut Env) -> Option<Engine> {
+        let expr = self.chosen_engine(expr, env)?;
         let kind = match &expr.kind {
             ExprKind::Call { callee, .. } if callee.text == "vllm" => EngineKind::Vllm,
             ExprKind::Call { callee, .. } if callee.text == "sglang" => EngineKind::Sglang,

@@ -21,7 +21,7 @@ impl Sema<'_> {
             Val::Model(m) => NameKind::Model(*m),
             Val::Rollout(r) => NameKind::Rollout(*r),
             Val::Prompt(_) => NameKind::Prompt,
-            Val::Poison => NameKind::Unknown,
+            Val::Served(_) | Val::Poison => NameKind::Unknown,
         };
         self.record(span, def, kind);
     }
@@ -53,7 +53,7 @@ impl Sema<'_> {
             Def::Builtin(_) => return self.record(span, None, NameKind::Builtin),
             // A setting is recorded once it has a value.
             Def::Setting => return,
-            Def::Poison => NameKind::Unknown,
+            Def::Served(_) | Def::Poison => NameKind::Unknown,
         };
         self.record(span, Some(at), kind);
     }

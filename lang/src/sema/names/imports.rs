@@ -21,6 +21,8 @@ pub(crate) enum Def {
     Param(usize),
     Data(DataId),
     Model(ModelId),
+    /// A model behind a server, by its index among those of the draft.
+    Served(usize),
     Reward(RewardId),
     State(StateId),
     /// A function. `item` indexes the items of the module's file, or the functions of a standard library module.

@@ -147,6 +147,7 @@ impl Sema<'_> {
                 self.task_value(name, span)
             }
             Def::Model(model) => Some(Val::Model(*model)),
+            Def::Served(model) => Some(Val::Served(*model)),
             Def::State(state) => {
                 self.used.insert(UsedItem::State(state.0 as usize));
                 let ty = self.state_type(*state, span)?;

@@ -48,6 +48,9 @@ impl Sema<'_> {
             None => None,
         };
 
+        if let Some(engine) = &engine {
+            self.check_separate_servers(engine)?;
+        }
         if sampling.temperature > 2.0 && engine.as_ref().is_some_and(|engine| engine.kind == EngineKind::Vllm) {
             let message = format!("vLLM takes temperatures up to 2, and this is {}", sampling.temperature);
             let error = Diagnostic::error(Code::BadOption, option("temperature")?.span, message);

@@ -168,7 +168,7 @@ impl Sema<'_> {
         let message = format!("{} is not a column of a pool with `per:`", self.quote(expr.span));
         let error = Diagnostic::error(Code::WrongType, expr.span, message)
             .help("as in `latest(seen.score)`, with `data seen = pool(size: 1, per: sums) { score: float }` and `step over sums`");
-        let ExprKind::Member { base, member: name } = &expr.kind else {
+        let ExprKind::Member { base, member: name, .. } = &expr.kind else {
             return self.fail(error);
         };
         let ExprKind::Name(pool) = &base.kind else {

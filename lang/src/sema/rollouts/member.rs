@@ -200,7 +200,13 @@ impl Sema<'_> {
     }
 
     /// The value of a member, which is added to the outputs of the rollout's node on first use.
-    fn member_value(&mut self, id: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
+    pub(crate) fn member_value(
+        &mut self,
+        id: RolloutId,
+        (member, elem): (Member, Elem),
+        name: &str,
+        span: Span,
+    ) -> ExprRef {
         // `.step` has an element per token of the unsplit responses.
         let unsplit = if member == Member::Step { self.draft.split_source(id) } else { None };
         let rollout = self.graph.rollout(unsplit.unwrap_or(id));
@@ -212,6 +218,7 @@ impl Sema<'_> {
                 Member::Step
                     | Member::Given
                     | Member::Logp
+                    | Member::Likeliest(_)
                     | Member::Age
                     | Member::Assistant
                     | Member::Turn

@@ -9,6 +9,7 @@ mod reward;
 pub(super) mod roles;
 mod rollout;
 mod select;
+mod served;
 mod start;
 mod steps;
 mod verb;

@@ -13,6 +13,16 @@ use crate::sema::exprs::args::{label, required};
 use crate::sema::{Env, Sema, UsedItem, Val};
 use crate::source::Span;
 
+use super::served::ServedCall;
+
+/// The model of a call.
+#[derive(Clone, Copy)]
+enum Scorer {
+    Loaded(ModelId),
+    /// The index of a model behind a server.
+    Served(usize),
+}
+
 impl Sema<'_> {
     /// The current step or evaluation. Reports the use of `verb` outside both.
     pub(crate) fn require_body(&mut self, span: Span, verb: &str) -> Option<Scope> {
@@ -26,7 +36,13 @@ impl Sema<'_> {
     }
 
     pub(crate) fn model_argument(&mut self, expr: &Expr, verb: &str, env: &mut Env) -> Option<ModelId> {
-        match self.val(expr, env)? {
+        let val = self.val(expr, env)?;
+        self.loaded_model(val, expr, verb)
+    }
+
+    /// The model that the argument `expr` has as its value, which must have weights on the ranks.
+    fn loaded_model(&mut self, val: Val, expr: &Expr, verb: &str) -> Option<ModelId> {
+        match self.unless_served(val, expr.span)? {
             Val::Model(model) => {
                 self.used.insert(UsedItem::Model(model.0 as usize));
                 self.check_not_after_training(model, expr.span)?;
@@ -129,7 +145,7 @@ impl Sema<'_> {
     }
 
     /// The type of an output of a forward pass over a rollout.
-    fn output_type(&self, rollout: RolloutId, output: ForwardOutput) -> Type {
+    pub(super) fn output_type(&self, rollout: RolloutId, output: ForwardOutput) -> Type {
         let r = self.graph.rollout(rollout);
         let mut axes = r.axes();
         if !matches!(output, ForwardOutput::End | ForwardOutput::Score) {
@@ -183,14 +199,25 @@ impl Sema<'_> {
             slots.push(label("temperature"));
         }
         slots.push(label("prompt"));
+        if let Some(engine) = args.iter().filter_map(|arg| arg.label.as_ref()).find(|label| label.text == "engine") {
+            let error = Diagnostic::error(Code::WrongArguments, engine.span, "`engine:` belongs to the model here");
+            return self
+                .fail(error.help("declare it as in `model teacher = causal(checkpoint, engine: vllm(server))`"));
+        }
         let mut matched = self.arguments(callee, args, &slots)?;
         let prompt = matched.pop()?;
         let [model_arg, rollout_arg] = *matched.first_chunk()?;
         let temperature_arg = matched.get(2).copied().flatten();
 
         let scope = self.require_body(span, &callee.text)?;
-        let model = self.model_argument(model_arg?, &callee.text, env)?;
-        self.check_head(model, output, &callee.text, model_arg?.span)?;
+        let scorer = match self.val(model_arg?, env)? {
+            Val::Served(index) => Scorer::Served(index),
+            other => {
+                let model = self.loaded_model(other, model_arg?, &callee.text)?;
+                self.check_head(model, output, &callee.text, model_arg?.span)?;
+                Scorer::Loaded(model)
+            }
+        };
         let rollout = match self.val(rollout_arg?, env)? {
             Val::Rollout(r) => r,
             Val::Poison => return None,
@@ -206,9 +233,10 @@ impl Sema<'_> {
                 );
             }
         };
-        let rollout = match prompt {
-            Some(expr) => self.with_prompt(rollout, model, expr, env)?,
-            None => rollout,
+        let rollout = match (prompt, scorer) {
+            (Some(expr), Scorer::Loaded(model)) => self.with_prompt(rollout, model, expr, env)?,
+            (Some(expr), Scorer::Served(_)) => self.with_prompt(rollout, self.writer_of(rollout)?, expr, env)?,
+            (None, _) => rollout,
         };
 
         let sampling_temperature = self.draft.origins[rollout.0 as usize].temperature;
@@ -217,6 +245,14 @@ impl Sema<'_> {
             None if !uses_lm_head => 1.0,
             // A greedy rollout is scored at temperature 1.
             None => sampling_temperature.filter(|t| *t > 0.0).unwrap_or(1.0),
+        };
+        let model = match (scorer, name) {
+            (Scorer::Loaded(model), _) => model,
+            (Scorer::Served(model), Some(name)) => {
+                let call = ServedCall { model, rollout, output, temperature, name: name.text.clone(), span };
+                return self.served_call(call).map(Val::Expr);
+            }
+            (Scorer::Served(_), None) => return self.unnamed_call(span, &callee.text),
         };
         let output_name = match name {
             Some(n) => n.text.clone(),
@@ -272,6 +308,15 @@ impl Sema<'_> {
             }
         }
         Some(Val::Expr(self.emit(Op::Value(value), vec![], ty, span)))
+    }
+
+    /// The model whose tokenizer has made the tokens of a rollout.
+    fn writer_of(&self, rollout: RolloutId) -> Option<ModelId> {
+        match self.draft.nodes[self.draft.origins[rollout.0 as usize].node].kind {
+            NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. } => Some(model),
+            NodeKind::Select { from, .. } if from != rollout => self.writer_of(from),
+            _ => self.graph.models.iter().position(|model| model.optim.is_some()).map(|index| ModelId(index as u32)),
+        }
     }
 
     /// The pass of the same model, rollout and temperature, if there is one.

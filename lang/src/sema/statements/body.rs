@@ -444,6 +444,7 @@ impl Sema<'_> {
                     _ => self.val(value, env)?,
                 }
             }
+            ExprKind::Member { axes, .. } => self.val(value, env).or_else(|| poison_axes(axes, env))?,
             _ => self.val(value, env)?,
         };
 
@@ -455,7 +456,7 @@ impl Sema<'_> {
             {
                 Some(Val::Expr(self.add_map_node(name, x, value.span)))
             }
-            Val::Model(_) | Val::Axis(_) | Val::Axes(_) => self.alias_error(name, val, value.span),
+            Val::Model(_) | Val::Served(_) | Val::Axis(_) | Val::Axes(_) => self.alias_error(name, val, value.span),
             val => Some(val),
         }
     }
@@ -470,6 +471,7 @@ impl Sema<'_> {
                 name.text,
                 text.trim_matches('`')
             ),
+            Val::Served(_) => "a model cannot be aliased; use its own name".to_string(),
             _ => "an axis is named where it is used, as in `mean(x, T)`".to_string(),
         };
         self.fail(

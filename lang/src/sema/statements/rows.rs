@@ -146,6 +146,7 @@ impl Sema<'_> {
             NodeKind::Generate { rollout, .. } | NodeKind::Forward(Forward { rollout, .. }) => {
                 is_per_row(&[self.graph.rollout(*rollout).rows])
             }
+            NodeKind::Served(served) => is_per_row(&[self.graph.rollout(served.rollout).rows]),
             NodeKind::Reward { value, .. } => is_per_row(&self.graph.value(*value).ty.axes),
             _ => true,
         };

@@ -41,7 +41,8 @@ impl Sema<'_> {
         span: Span,
         env: &mut Env,
     ) -> Option<()> {
-        let Val::Model(model) = self.resolve(&name.text, name.span, env)? else {
+        let val = self.resolve(&name.text, name.span, env)?;
+        let Val::Model(model) = self.unless_served(val, name.span)? else {
             return self.fail(Diagnostic::error(
                 Code::WrongModel,
                 name.span,

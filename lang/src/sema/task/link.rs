@@ -274,10 +274,11 @@ impl Sema<'_> {
         if self.modules.declaration(task.module, &name.text).is_some() {
             return Some(Def::Setting);
         }
-        // An agent needs no prompt, a run may give the score, and held-out rows are optional. In a mixture, the source of a row
-        // is its task unless it has another.
-        let is_optional =
-            ["prompt", "score", HELD].contains(&&*name.text) || (name.text == DATA_SOURCE && self.mixing.is_some());
+        // An agent needs no prompt, a run may give the score, and held-out rows are optional. The source of a row is its task,
+        // unless that declares the column or has the user's rows.
+        let has_user_rows = self.override_of(self.override_name(&task.rows.name.text)).is_some();
+        let is_named_by_task = name.text == DATA_SOURCE && (self.mixing.is_some() || !has_user_rows);
+        let is_optional = ["prompt", "score", HELD].contains(&&*name.text) || is_named_by_task;
         if is_optional || task.imported_rows.as_ref() == Some(&name.text) || self.task_definition(&name.text).is_some()
         {
             return Some(Def::FromTask);
@@ -286,7 +287,6 @@ impl Sema<'_> {
             return None;
         }
 
-        let has_user_rows = self.override_of(self.override_name(&task.rows.name.text)).is_some();
         if has_user_rows && !self.is_called(name) { self.add_column(name) } else { self.missing_from_task(name) }
     }
 

@@ -118,6 +118,13 @@ impl Sema<'_> {
                     if self.mixing.is_some() { self.as_messages(empty, span) } else { empty }
                 }
                 None if name == DATA_SOURCE && self.mixing.is_some() => self.task_of_rows(span)?,
+                None if name == DATA_SOURCE => {
+                    let file = &self.sources.get(self.modules[self.task.as_ref()?.module].file.id).name;
+                    let task = mixture::task_name(
+                        file.strip_prefix("task.").filter(|_| is_shipped_library(file)).unwrap_or(file),
+                    );
+                    self.constant(&Const::Text(task), span)
+                }
                 None => return self.missing_from_task(&callee),
             }),
         };

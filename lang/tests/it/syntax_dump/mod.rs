@@ -209,7 +209,7 @@ pub fn expr(e: &Expr) -> String {
         ExprKind::Bool(b) => format!("#{b}"),
         ExprKind::Name(name) => name.clone(),
         ExprKind::Call { callee, args, axes: a } => format!("({}{}{})", callee.text, join(args, arg), axes(a)),
-        ExprKind::Member { base, member } => format!("{}.{}", expr(base), member.text),
+        ExprKind::Member { base, member, .. } => format!("{}.{}", expr(base), member.text),
         ExprKind::Unary { op, operand } => {
             let op = if *op == UnaryOp::Neg { "neg" } else { "not" };
             format!("({op} {})", expr(operand))

@@ -148,6 +148,12 @@ impl<'a> Upstream<'a> {
             }
         }
 
+        // A server may move, and still be the same model.
+        if let Some(served) = kind.served() {
+            let output = served.outputs.iter().find(|(_, value)| *value == id).map(|(output, _)| output);
+            return format!("{:?}", (&served.model.checkpoint, served.model.dtype, served.rollout, output));
+        }
+
         let NodeKind::Load { data, columns, .. } = kind else { return format!("{kind:?}") };
         let column = columns.iter().find(|(_, value)| *value == id);
         format!("{:?}", (data, column.map(|(column, _)| &self.graph.data[data.0 as usize].columns[*column])))

@@ -7,6 +7,7 @@ mod broadcast;
 mod external;
 mod folders;
 mod probe;
+mod served;
 mod sync;
 mod tasks;
 
@@ -27,6 +28,7 @@ use crate::save::Writers;
 use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
 use external::External;
+pub use served::ServedModels;
 use sync::{SyncState, WeightSync};
 use tasks::{CallEnd, CallRanks};
 
@@ -89,7 +91,9 @@ impl Sampler for RemoteSampler<'_> {
         let mut ranks = CallRanks { model: self.model, writers, messages: self.messages };
 
         let mut sampled = Sampled::default();
+        let mut likeliest = vec![];
         let mut end = CallEnd::default();
+        let call_kind = &self.model.setup.graph.dag.node(self.id).kind;
         if let Some(servers) = servers.get(&self.id) {
             sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), |environment| {
                 // If no response has anything to sample, skip the weight sync. Otherwise the first prompt serves for
@@ -114,39 +118,42 @@ impl Sampler for RemoteSampler<'_> {
                     positions: config.positions,
                     ending,
                     request,
+                    top_logprobs: if call_kind.rescores_likeliest() { 0 } else { call_kind.top_logprobs() },
                 };
-                let (generated, inexact) = external.generate(environment, poll)?;
-                end = CallEnd { inexact, cost: sync.cost };
-                Ok(generated)
+                let answered = external.generate(environment, poll)?;
+                likeliest = answered.likeliest;
+                end = CallEnd { inexact: answered.with_bans, cost: sync.cost };
+                Ok(answered.generated)
             })?;
             ranks.finish(end.clone())?;
         } else {
             end = ranks.follow()?;
         }
 
-        Ok(Sampled { inexact: end.inexact, weight_sync: Some(end.cost), ..sampled })
+        Ok(Sampled { likeliest, inexact: end.inexact, weight_sync: Some(end.cost), ..sampled })
     }
 }
 
 /// The URLs of an engine's servers. The environment can replace them, since a resumed run keeps its params.
 fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
     let variable = Engine::URLS_VARIABLE;
-    let given = Engine::split_urls(&std::env::var(variable).unwrap_or_default());
-    let fail = |problem: &str, help| {
-        Err(Fault::code(Code::EngineFailed, format!("{variable} {problem}")).at(engine.span).help(help))
-    };
+    match urls_in(variable, engine)? {
+        Some(_) if !graph.has_one_engine() => {
+            let message = format!("{variable} replaces the servers of one engine, and this program has several");
+            Err(Fault::code(Code::EngineFailed, message).at(engine.span).help("unset it, and give the URLs as params"))
+        }
+        given => Ok(given.unwrap_or_else(|| engine.urls())),
+    }
+}
 
-    if given.is_empty() {
-        Ok(engine.urls())
-    } else if !graph.has_one_engine() {
-        fail(
-            "replaces the servers of one engine, and this program has several",
-            "unset it, and give the URLs as params",
-        )
-    } else if let Some(help) = given.iter().find_map(|url| rlhf_graph::url_mistake(url)) {
-        fail("is not a list of URLs", help)
-    } else {
-        Ok(given)
+/// The URLs with which an environment variable replaces those of an engine, if it has any.
+fn urls_in(variable: &str, engine: &Engine) -> Result<Option<Vec<String>>> {
+    let given = Engine::split_urls(&std::env::var(variable).unwrap_or_default());
+    match given.iter().find_map(|url| rlhf_graph::url_mistake(url)) {
+        Some(help) => {
+            Err(Fault::code(Code::EngineFailed, format!("{variable} is not a list of URLs")).at(engine.span).help(help))
+        }
+        None => Ok(Some(given).filter(|urls| !urls.is_empty())),
     }
 }
 

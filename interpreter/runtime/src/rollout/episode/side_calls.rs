@@ -63,6 +63,7 @@ pub fn omit(response: &OpenResponse) -> Option<OpenResponse> {
     Some(OpenResponse {
         tokens: select(&response.tokens, 1, &kept),
         logp: select(&response.logp, 1, &kept),
+        likeliest: select(&response.likeliest, response.top_logprobs, &kept),
         routing: select(&response.routing, response.routing.len() / response.tokens.len(), &kept).into(),
         episode: Some((episode, progress.clone())),
         ..*response

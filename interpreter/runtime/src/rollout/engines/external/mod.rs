@@ -6,7 +6,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use rlhf_kernels::philox;
-use rlhf_workers::engine::{MAX_BANNED, SampleRequest, SampledResponse, Server, WeightVersion};
+use rlhf_workers::engine::{Candidate, MAX_BANNED, SampleRequest, SampledResponse, Server, WeightVersion};
 
 use crate::fault::Result;
 use crate::generate::{
@@ -42,6 +42,8 @@ pub struct External<'a> {
     pub ending: TokenizerInfo<'a>,
     /// The call. Its `max_rows` applies to each server.
     pub request: &'a GenerationRequest<'a>,
+    /// The number of likeliest tokens to keep at each position.
+    pub top_logprobs: usize,
 }
 
 /// A response so far.
@@ -53,6 +55,7 @@ struct RemoteSequence {
     /// The model's tokens, and the log-probabilities of those that this call has sampled.
     tokens: Vec<u32>,
     logp: Vec<f32>,
+    likeliest: Vec<Candidate>,
     /// The length at which it pauses.
     end: usize,
     /// The index in `tokens` at which the current turn begins.
@@ -68,16 +71,25 @@ struct RemoteSequence {
     restarts: usize,
 }
 
+/// The responses of a call.
+#[derive(Default)]
+pub struct Answered {
+    pub generated: Generated,
+    /// The likeliest tokens at each new token.
+    pub likeliest: Vec<Candidate>,
+    /// The responses in which tokens were banned, so that their log-probabilities are not those of the full distribution.
+    pub with_bans: Vec<usize>,
+}
+
 type Answers = Sender<(usize, rlhf_base::Result<Option<SampledResponse>>)>;
 
 impl External<'_> {
-    /// Samples as [`super::generate`] does, or with an environment as [`super::generate_episodes`] does. The second result lists
-    /// the responses in which tokens were banned, so that their log-probabilities are not those of the full distribution.
+    /// Samples as [`super::generate`] does, or with an environment as [`super::generate_episodes`] does.
     pub fn generate(
         &mut self,
         mut environment: Option<&mut dyn Environment>,
         poll: &mut dyn FnMut(GenerationProgress) -> bool,
-    ) -> Result<(Generated, Vec<usize>)> {
+    ) -> Result<Answered> {
         let request = self.request;
         check(self.model, request)?;
 
@@ -180,6 +192,7 @@ impl External<'_> {
         }
 
         let with_bans = (0..progress.rows).filter(|index| !sequences[*index].rejected.is_empty()).collect();
+        let likeliest = sequences.iter_mut().flat_map(|sequence| std::mem::take(&mut sequence.likeliest)).collect();
         let new_tokens =
             |mut sequence: RemoteSequence| sequence.tokens.split_off(sequence.tokens.len() - sequence.logp.len());
         let generated = Generated {
@@ -189,7 +202,7 @@ impl External<'_> {
             routing: vec![],
             complete: progress.done == progress.rows,
         };
-        Ok((generated, with_bans))
+        Ok(Answered { generated, likeliest, with_bans })
     }
 
     fn free_positions(&self, sequence: &RemoteSequence) -> usize {
@@ -238,6 +251,7 @@ impl External<'_> {
             banned,
             // Seeds have 31 bits, so that every random number generator accepts them.
             seed: (philox::hash(&seed_key) >> 33) as u32,
+            top_logprobs: self.top_logprobs,
         };
 
         let server = self.servers.all()[sequence.server].clone();
@@ -265,6 +279,7 @@ impl External<'_> {
         };
         sequence.restarts = 0;
 
+        let mut likeliest = answer.likeliest.into_iter();
         for (token, logp) in answer.tokens.into_iter().zip(answer.logp) {
             let is_padding = self.ending.padding_ids.binary_search(&token).is_ok();
             if is_padding && sequence.rejected.len() < MAX_BANNED {
@@ -281,6 +296,7 @@ impl External<'_> {
             sequence.context.push(token);
             sequence.tokens.push(token);
             sequence.logp.push(logp);
+            sequence.likeliest.extend(likeliest.by_ref().take(self.top_logprobs));
             sequence.finished = self.ending.ends_turn(
                 (self.request.sampling, &sequence.limits),
                 &sequence.tokens,

@@ -1,0 +1,209 @@
+//! The calls of models that only their servers hold.
+//!
+//! One section makes such a call. Each of its ranks sends the responses that it holds, as token ids, and keeps the scores.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
+
+use rlhf_comm::Group;
+use rlhf_graph::{ForwardOutput, Node, NodeId, Served};
+use rlhf_plan::job::Event;
+use rlhf_text::Tokenizer;
+use rlhf_workers::engine::{ABSENT, ScoredTokens, Server};
+use tch::Tensor;
+
+use super::{in_parallel, urls_in};
+use crate::expr::likeliest_tensor;
+use crate::fault::{Fault, Result, heartbeat};
+use crate::frame::{Frame, Response};
+use crate::setup::Setup;
+use crate::{batch, events, inspect, train};
+
+/// The most candidates in the replies that a rank awaits at once. A parsed one takes a few hundred bytes.
+const CANDIDATES_IN_FLIGHT: usize = 1 << 20;
+
+/// The servers of the served calls in which this rank takes part.
+pub struct ServedModels(HashMap<NodeId, Vec<Server>>);
+
+/// One context of a response, which is one request. Only an agent's episode can have several.
+#[derive(Default)]
+struct ScoredThread {
+    tokens: Vec<u32>,
+    /// For each turn, the positions of the model's tokens in `tokens`, and the first of them among all tokens of this rank.
+    turns: Vec<(Range<usize>, usize)>,
+}
+
+impl ServedModels {
+    /// Waits for the servers, and checks that they can score the run's tokens.
+    pub fn connect(setup: &Setup) -> Result<ServedModels> {
+        let mut servers = HashMap::new();
+        for (id, call) in
+            setup.graph.served_calls().filter(|(id, _)| setup.program.callers[&id.0].contains(&setup.rank))
+        {
+            let engine = &call.model.engine;
+            let urls = urls_in(&call.model.urls_variable(), engine)?.unwrap_or_else(|| engine.urls());
+            let reached = in_parallel(&urls, |url| Server::reach(engine, url))?;
+
+            if setup.program.callers[&id.0].start == setup.rank {
+                let words = plain_tokens(setup.tokenizer_of(call.rollout));
+                in_parallel(&reached, |server| check_server(server, call, &words))?;
+            }
+            servers.insert(id, reached);
+        }
+        Ok(ServedModels(servers))
+    }
+
+    /// The outputs of a served call at the tokens that this rank holds. Collective over its `section`.
+    pub fn score(&self, setup: &Setup, id: NodeId, section: &dyn Group, frame: &mut Frame) -> Result<Vec<Tensor>> {
+        let node = setup.graph.dag.node(id);
+        let call = node.kind.served().ok_or_else(|| Fault::internal("expected a `Served` node"))?;
+        let rollout = frame.rollout(setup.graph, call.rollout)?.clone();
+        let mut is_read = train::responses_read(setup, id, &rollout, frame, section)?;
+        if inspect::is_due(setup, frame.iteration) {
+            is_read.fill(true);
+        } else if is_read.contains(&false) {
+            frame.partial_calls.insert(id);
+        }
+
+        let mut threads = vec![];
+        let mut tokens = 0;
+        for (index, response) in rollout.own() {
+            if response.images().next().is_some() {
+                return Err(rlhf_image::unsupported_by_engine().into());
+            }
+            threads.extend(threads_of(response, tokens).filter(|_| is_read[index]));
+            tokens += response.tokens.len();
+        }
+
+        // Responses that nothing reads keep these placeholders.
+        let k = call.top_k;
+        let mut logp = Vec::<f32>::try_from(rollout.logp())?;
+        logp.resize(tokens, 0.0);
+        let mut likeliest = vec![ABSENT; tokens * k];
+        let requests = Requests {
+            call,
+            servers: &self.0[&id],
+            threads: &threads,
+            rank: setup.rank,
+            ranks: section.members().len(),
+        };
+        requests.run(node, frame.iteration, |thread, scored| {
+            for (positions, first) in &thread.turns {
+                let from = positions.start - thread.start();
+                logp[*first..][..positions.len()].copy_from_slice(&scored.logp[from..][..positions.len()]);
+                let candidates = k * positions.len();
+                likeliest[k * first..][..candidates].copy_from_slice(&scored.likeliest[k * from..][..candidates]);
+            }
+        })?;
+
+        let output = |(output, _): &(ForwardOutput, _)| match output {
+            ForwardOutput::Distribution => likeliest_tensor(likeliest.iter(), k),
+            _ => Tensor::from_slice(&logp),
+        };
+        Ok(call.outputs.iter().map(output).collect())
+    }
+}
+
+impl ScoredThread {
+    /// The position of the first token that is scored.
+    fn start(&self) -> usize {
+        self.turns[0].0.start
+    }
+}
+
+/// The threads of a response, each up to the model's last token. `first` is the number of this rank's tokens before the response.
+fn threads_of(response: &Response, mut first: usize) -> impl Iterator<Item = ScoredThread> {
+    let mut threads: BTreeMap<usize, ScoredThread> = BTreeMap::new();
+    for (index, [read, written]) in batch::turns(&response.prompt, &response.tokens, &response.env_tokens) {
+        let ScoredThread { tokens, turns } = threads.entry(index).or_default();
+        tokens.extend(read.iter().chain(written));
+        if !written.is_empty() {
+            turns.push((tokens.len() - written.len()..tokens.len(), first));
+        }
+        first += written.len();
+    }
+
+    threads.into_values().filter_map(|mut thread| {
+        thread.tokens.truncate(thread.turns.last()?.0.end);
+        Some(thread)
+    })
+}
+
+/// The requests of one rank for one call.
+struct Requests<'a> {
+    call: &'a Served,
+    servers: &'a [Server],
+    threads: &'a [ScoredThread],
+    rank: usize,
+    /// The ranks that share the servers.
+    ranks: usize,
+}
+
+impl Requests<'_> {
+    /// Sends each thread to a server, and passes on its scores as they arrive. Each worker keeps to one server, so a faster server gets
+    /// more requests.
+    fn run(&self, node: &Node, iteration: usize, mut receive: impl FnMut(&ScoredThread, ScoredTokens)) -> Result<()> {
+        let Requests { call, servers, threads, rank, .. } = *self;
+        let next = &AtomicUsize::new(0);
+        let (replies, arrived) = channel();
+
+        std::thread::scope(|scope| {
+            for server in servers.iter().cycle().skip(rank % servers.len()).take(self.workers()) {
+                let replies = replies.clone();
+                scope.spawn(move || {
+                    while let Some(thread) = threads.get(next.fetch_add(1, Ordering::SeqCst)) {
+                        let scored = server.score(&thread.tokens, thread.start(), call.top_k);
+                        if replies.send((thread, scored)).is_err() {
+                            break;
+                        }
+                    }
+                });
+            }
+            drop(replies);
+
+            for (done, (thread, scored)) in (1..).zip(arrived) {
+                receive(thread, scored?);
+                heartbeat();
+                events::emit(Event::Progress { iteration, call: node.name.clone(), done, total: threads.len() });
+            }
+            Ok(())
+        })
+    }
+
+    fn workers(&self) -> usize {
+        let longest = self.threads.iter().map(|thread| thread.tokens.len()).max().unwrap_or(1);
+        let within_memory = CANDIDATES_IN_FLIGHT / (longest * (self.call.top_k + 1));
+        let share = self.call.model.engine.workers * self.servers.len() / self.ranks;
+        share.min(within_memory).max(1).min(self.threads.len())
+    }
+}
+
+/// The tokens that every implementation of a tokenizer decodes alike, apart from spaces, each with its text.
+fn plain_tokens(tokenizer: &Tokenizer) -> Vec<(u32, String)> {
+    let tokens = (0..=tokenizer.last_id().unwrap_or(0)).map(|id| (id, without_spaces(&tokenizer.decode(&[id]))));
+    tokens.filter(|(_, text)| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric())).collect()
+}
+
+fn without_spaces(text: &str) -> String {
+    text.replace(' ', "")
+}
+
+/// Fails if a server reads other words from the ids of `words`, or cannot answer the call.
+fn check_server(server: &Server, call: &Served, words: &[(u32, String)]) -> rlhf_base::Result<()> {
+    let ids = Vec::from_iter(words.iter().map(|(id, _)| *id));
+    let read = without_spaces(&server.detokenize(&ids)?);
+
+    let mut rest = &read[..];
+    for (id, word) in words {
+        let Some(after) = rest.strip_prefix(word) else {
+            let theirs = server.detokenize(&[*id])?;
+            let problem = format!("has another vocabulary: its token {id} is {theirs:?}, and the run's is {word:?}");
+            let help = format!("`{}` must have the tokenizer of the model whose responses it scores", call.model.name);
+            return Err(server.fault(&problem, &help));
+        };
+        rest = after;
+    }
+    server.score(&[ids.first().copied().unwrap_or(0); 2], 1, call.top_k).map(drop)
+}
