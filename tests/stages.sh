@@ -39,6 +39,7 @@ long_trl() {
     "$root/.venv-long/bin/python" tests/agents/trl_runs.py "$rlhf"
     "$root/.venv-long/bin/python" tests/reference/trl_forms.py "$rlhf"
     "$root/.venv-long/bin/python" tests/reference/score_parts.py "$rlhf"
+    tests/verl/run "$rlhf"
 }
 long_journeys() { tests/journeys/run "$rlhf" --encodings 0..12 --cells 0..24 --trainers 0..12; }
 long_adapters() {
