@@ -1,13 +1,17 @@
-"""A server with SGLang's routes that samples with transformers and PEFT, so that it takes every family. It prints its URL."""
+"""A server with SGLang's routes that samples with transformers and PEFT, so that it takes every family. It prints its URL.
+
+If its argument names a checkpoint, it also scores prompts with that, as the server of a teacher does.
+"""
 
 import json
 import random
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import torch
 from peft import PeftModel
-from transformers import AutoModelForCausalLM, logging
+from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
 state, lock = {"version": "default"}, threading.Lock()
 
@@ -16,19 +20,31 @@ def load(folder):
     return AutoModelForCausalLM.from_pretrained(folder, attn_implementation="eager", dtype=torch.float32)
 
 
+def likeliest(logp, k):
+    return list(zip(*(part.tolist() for part in logp.topk(k)), strict=True))
+
+
 @torch.no_grad()
-def sample(model, ids, settings):
+def score(model, ids, k):
+    logp = model(torch.tensor([ids]), use_cache=False).logits[0, :-1].double().log_softmax(1)
+    own = [[position[token].item(), token] for position, token in zip(logp, ids[1:], strict=True)]
+    return {"input_token_logprobs": own, "input_top_logprobs": [likeliest(position, k) for position in logp]}
+
+
+@torch.no_grad()
+def sample(model, ids, settings, k):
     """Ignores the filters and stop strings: a run compares its responses only with those of another run."""
-    drawn, dice = [], random.Random(settings["sampling_seed"])
+    drawn, top, dice = [], [], random.Random(settings["sampling_seed"])
     for position in range(settings["max_new_tokens"]):
         logits = model(torch.tensor([ids]), use_cache=False).logits[0, -1].double() / settings["temperature"]
         if position < settings["min_new_tokens"]:
             logits[settings["stop_token_ids"]] = -torch.inf
         ids += dice.choices(range(len(logits)), logits.softmax(0).tolist())
         drawn.append([logits.log_softmax(0)[ids[-1]].item(), ids[-1]])
+        top.append(likeliest(logits.log_softmax(0), k))
         if ids[-1] in settings["stop_token_ids"]:
             break
-    return drawn
+    return {"output_token_logprobs": drawn, "output_top_logprobs": top}
 
 
 def answer(route, body):
@@ -37,9 +53,13 @@ def answer(route, body):
     # A run tries its adapter before it has loaded the base. Both names begin with the run's id.
     elif route == "/load_lora_adapter" and body["lora_name"].startswith(state["version"].removesuffix("base")):
         state["model"] = PeftModel.from_pretrained(load(state["folder"]), body["lora_path"])
+    elif route == "/detokenize":
+        return {"text": state["tokenizer"].decode(body["tokens"])}
+    elif route == "/generate" and body["sampling_params"]["max_new_tokens"] == 0:
+        return {"meta_info": score(state["teacher"], body["input_ids"], body["top_logprobs_num"])}
     elif route == "/generate":
-        drawn = sample(state["model"], body["input_ids"], body["sampling_params"])
-        return {"meta_info": {"output_token_logprobs": drawn, "weight_version": state["version"]}}
+        drawn = sample(state["model"], body["input_ids"], body["sampling_params"], body.get("top_logprobs_num", 0))
+        return {"meta_info": drawn | {"weight_version": state["version"]}}
     return {"weight_version": state["version"]}
 
 
@@ -59,6 +79,8 @@ class Routes(BaseHTTPRequestHandler):
 if __name__ == "__main__":
     torch.set_num_threads(1)
     logging.disable_progress_bar()
+    for teacher in sys.argv[1:]:
+        state.update(teacher=load(teacher), tokenizer=AutoTokenizer.from_pretrained(teacher))
     ThreadingHTTPServer.request_queue_size = 256
     server = ThreadingHTTPServer(("127.0.0.1", 0), Routes)
     print(f"http://127.0.0.1:{server.server_port}", flush=True)

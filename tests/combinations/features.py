@@ -88,6 +88,8 @@ FEATURES = {
     "teacher_prompt": Feature(0.25),
     # A condition on the text of a row chooses the rows that the teacher scores.
     "teacher_condition": Feature(0.5),
+    # The teacher is behind a server.
+    "served_teacher": Feature(0.5),
     "critic": Feature(0.25, ["full", "lora", "target"]),
     "reward_model": Feature(0.2, ["frozen", "trained"]),
     # Data and row selection.
@@ -134,6 +136,8 @@ FEATURES = {
     "min_p": Feature(0.12, [0.2]),
     "renormalize": Feature(0.25, ["top_p: 0.8", "top_k: 12"]),
     "stale": Feature(0.4, ["1", "0..1", "0..3", "1..3", "2..2"]),
+    # The loss reads the sampler's likeliest tokens.
+    "sampler_top_k": Feature(0.3),
     "replay_routing": Feature(0.6),
     "engine": Feature(0.1),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
@@ -352,6 +356,10 @@ def consistent(drawn: Features) -> Features:
         drop("vocabulary", "teacher_prompt")
     if not (get("teacher") or get("vocabulary") or get("teacher_prompt")):
         drop("teacher_condition")
+    if not get("teacher") or get("images") or get("renormalize") or get("thoughts") or get("vocabulary") == "full":
+        drop("served_teacher")
+    if get("renormalize"):
+        drop("sampler_top_k")
 
     if get("family") not in LONG_CONTEXT_FAMILIES:
         drop("long_prompts")

@@ -46,7 +46,7 @@ def write_case(case: Case, folder: Path) -> None:
         (folder / SFT_PROGRAM).write_text(first_adapter(case.features))
     (folder / "thinking.jinja").write_text(THINKING_TEMPLATE)
     shutil.copy(HERE / "user_code.py", folder)
-    for family in {call.family for call in program.calls.values() if call.family}:
+    for family in filter(None, {call.family for call in program.calls.values()} | {case.features.get("teacher")}):
         write_checkpoint(FIXTURES / family, folder / family, case.features)
     for name, rows in data_sets(case.features).items():
         if name == "demos" and case.features.get("trl_forms"):

@@ -405,13 +405,19 @@ class Program:
         teacher, vocabulary, has_prompt = self.get("teacher"), self.get("vocabulary", ""), self.get("teacher_prompt")
         if not (teacher or vocabulary or has_prompt):
             return
-        if teacher:
+        is_served = self.get("served_teacher")
+        if is_served:
+            self.items.append(f'model teacher = causal("./{teacher}", engine: sglang("http://teacher.invalid"))')
+        elif teacher:
             self.model("teacher", "causal", teacher)
         prompt = ", prompt: " + self.prompt(f'{self.question} + " is " + answer') if has_prompt else ""
+        prompt += ", temperature: 1" if is_served else ""
         axis = {"full": "[V]", "top-k": "[V: 8]"}.get(vocabulary, "")
         self.before_training.append(f"q = logp({'teacher' if teacher else 'anchor'}, roll{prompt}){axis}")
         # Otherwise `q` and `ref` are one call.
-        if teacher or has_prompt:
+        if is_served:
+            self.calls["q"] = Call(CallKind.REWARD, None)
+        elif teacher or has_prompt:
             self.calls["q"] = Call(CallKind.FORWARD, teacher or self.family)
         weight, term = 0.02, "(lp - q) ^ 2"
         if vocabulary:
@@ -422,6 +428,11 @@ class Program:
         self.loss_terms.append(f"{weight} * {self.average(term)}")
 
     def add_policy_terms(self) -> None:
+        if self.get("sampler_top_k"):
+            self.before_training.append("likely = roll.logp[L: 4]")
+            self.training.append("now = logp(policy, roll)[L]")
+            self.loss_terms.append("-0.3 * " + self.average("sum(exp(likely) * now, L)"))
+            self.metrics.append("sampler_mass: mean(sum(exp(likely), L))")
         if self.get("entropy"):
             self.loss_terms.append("-0.05 * " + self.average("entropy(policy, roll)"))
         choices = {"top": "top(roll, G, by: r, k: 2)", "pick": "pick(roll, G, argmax(r, G))"}

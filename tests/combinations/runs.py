@@ -71,7 +71,10 @@ class CaseRuns:
             data = [source for source in self.sources if source.startswith("sums=")]
             self.run_to_end(SFT_RUN, [SFT_PROGRAM, *data, "--out", SFT_RUN], {}, Property.RUNS)
 
-        with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
+        teachers = [self.get("teacher", "")] if self.get("served_teacher") else []
+        with (
+            engine_server(self.folder, *teachers) if teachers or self.get("engine") else nullcontext("") as self.servers
+        ):
             self.run_planned()
             self.count_launches()
             assert_identity(self.case.features, self.folder / "planned")
@@ -196,7 +199,8 @@ class CaseRuns:
         with (self.folder / "commands.sh").open("a") as script:
             print(*(f"{variable}={value}" for variable, value in variables.items()), *command, file=script)
         inherited = {variable: value for variable, value in os.environ.items() if variable != "RLHF_TEST_SIZES"}
-        environment = {"RLHF_PYTHON": sys.executable} | inherited | variables | {"RLHF_SERVERS": self.servers}
+        environment = {"RLHF_PYTHON": sys.executable} | inherited | variables
+        environment |= {"RLHF_SERVERS": self.servers, "RLHF_SERVERS_TEACHER": self.servers}
         environment["RLHF_DEVICE"] = "cpu"
         completed = run_command(command, self.folder / f"{name}.log", environment, interruption)
         # A run may outlive a conflict, by a restart or a fallback.
@@ -209,9 +213,10 @@ class CaseRuns:
 
 
 @contextmanager
-def engine_server(folder: Path) -> Iterator[str]:
+def engine_server(folder: Path, *teachers: str) -> Iterator[str]:
     """Yields the URL of a server. RLHF_PYTHON has transformers."""
     command = [os.environ.get("RLHF_PYTHON", HERE.parents[1] / ".venv/bin/python"), HERE / "engine_server.py"]
+    command += [folder / teacher for teacher in teachers]
     with (
         (folder / "engine.log").open("w") as log,
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log) as server,
