@@ -16,10 +16,11 @@ from unittest import mock
 
 from compare import read_lines
 from files import SPECIAL_TOKENS, TOKENS
-from runs import SMALL, Scene, command, weights, write_rows
+from runs import ROOT, SMALL, Scene, command, weights, write_rows
 
 VOCABULARY = SPECIAL_TOKENS + TOKENS
 PROGRAM = """
+use std.kl { top_kl }
 data rows = jsonl("rows.jsonl") { prompt: text, kind: text }
 model policy = causal("./model", optim: adamw(1e-3, eps: 1e-3))
 model teacher = causal("large/teacher", engine: vllm("URL", timeout: 60))
@@ -29,7 +30,7 @@ step over rows[B: 4], iterations: 2 {
   sampled = logp(teacher, roll)
   train policy {
     p = logp(policy, roll)[V]
-    minimize mean(if kind == "math" then sum(exp(q) * (q - p), V) + 0.1 * (logp(policy, roll) - sampled) ^ 2 else 0)
+    minimize mean(if kind == "math" then top_kl(q, p, V) + 0.1 * (logp(policy, roll) - sampled) ^ 2 else 0)
   }
 }
 """
@@ -184,6 +185,11 @@ class Sampler(Scene):
         self.assertTrue(weights(self.train(*words, "--continue")) == weights(whole))
         self.assertEqual(read_lines(Path("run/samples.jsonl")), read_lines(Path("whole/samples.jsonl")))
 
+        self.train(*words, "--iterations=2", out="parent")
+        code, output = command("run", "--from=parent", "k=7", "--out=branch", "--threads=1")
+        self.assertEqual(code, 0, output)
+        self.assertRegex(output, "anew: .*the responses in flight")
+
         def stored_bytes(k):
             self.train(*words, f"k={k}", "--iterations=1", out=f"k{k}")
             return sum(file.stat().st_size for file in Path(f"k{k}/resume-state").glob("*.safetensors"))
@@ -191,6 +197,12 @@ class Sampler(Scene):
         one, two, three = map(stored_bytes, (10, 20, 30))
         self.assertAlmostEqual(three - two, two - one, delta=16)
         self.assertLessEqual(two - one, 8 * 10 * (3 * 4 * 8 * 8))
+
+    def test_rank_that_only_trains_runs_alone(self):
+        apart = "place p on cluster(nodes: 1, gpus: 2) {\n roll on gpus(0, 1)\n train policy on gpus(1, 2)\n}\n"
+        Path("apart.rlhf").write_text((ROOT / "algorithms/centered_grpo.rlhf").read_text() + apart)
+        code, output = command("run", "apart.rlhf", *SMALL, "steps=2", "--only-rank=1", "--out=alone")
+        self.assertEqual(code, 0, output)
 
 
 if __name__ == "__main__":

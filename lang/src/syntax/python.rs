@@ -123,15 +123,6 @@ pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let close = (inside..end).find(|i| tokens.at(*i) == "]" || tokens.begins_line(*i));
     let after_bracket = close.filter(|i| tokens.at(*i) == "]").map_or(bracket + 1, |i| i + 1);
     let span = tokens.span(bracket, after_bracket);
-    if bracket >= 2
-        && [tokens.at(bracket - 2), tokens.at(bracket - 1)] == [".", "logp"]
-        && follows_name
-        && !is_number
-        && !is_slice
-    {
-        let message = "a rollout keeps the log-probability of each sampled token, but not those of other tokens";
-        return Some(error(span, message).help("`logp(model, roll)[V: 8]` gives the top 8 by the model's current weights, which differ from the sampler's under `stale:`"));
-    }
     Some(
         error(span, "values are not indexed with brackets")
             .help("`pick(x, G, index)` selects along an axis, `first(x, T)` and `last(x, T)` at the ends"),

@@ -166,5 +166,8 @@ fn element_count(graph: &Graph, axes: impl IntoIterator<Item = AxisId>) -> f64 {
 }
 
 fn response_bytes(graph: &Graph, rollout: RolloutId) -> f64 {
-    RESPONSE_BYTES + TOKEN_BYTES * element_count(graph, [graph.rollout(rollout).tokens])
+    // Likeliest tokens are held twice: as they arrive, and as a tensor.
+    let served = graph.served_calls().filter(|(_, call)| call.rollout == rollout).map(|(_, call)| call.top_k);
+    let candidates = graph.maker(rollout).map_or(0, NodeKind::top_logprobs) + served.sum::<usize>();
+    RESPONSE_BYTES + (TOKEN_BYTES + 16.0 * candidates as f64) * element_count(graph, [graph.rollout(rollout).tokens])
 }

@@ -189,5 +189,6 @@ fn stored_responses(graph: &Graph, node: &Node, shapes: &[ModelShape]) -> f64 {
     let passes = &shapes[model.0 as usize].passes;
     let experts = if sampling.replay_routing { passes.moe_layers as f64 * passes.chosen_experts as f64 } else { 0.0 };
     let routing = if passes.moe_layers > 0 { 8.0 + 2.0 * experts } else { 0.0 };
-    graph.staleness(node).oldest as f64 * responses * (limit as f64 * (8.0 + routing) + RESPONSE_ENTRY)
+    let likeliest = 8.0 * node.kind.top_logprobs() as f64;
+    graph.staleness(node).oldest as f64 * responses * (limit as f64 * (8.0 + likeliest + routing) + RESPONSE_ENTRY)
 }

@@ -147,7 +147,12 @@ impl<'a> Demand<'a> {
             matches!(graph.expr(part).op, Op::Reduce { op: Reduce::Sum, .. } | Op::SuffixSum(_) | Op::PrefixSum(_))
                 && !self.env.knows(graph, part)
         };
+        let is_positive = |x: ExprRef| {
+            let Expr { op, args, .. } = graph.expr(x);
+            *op == Op::Clamp && matches!(graph.expr(args[1]).op, Op::Number(lowest) if lowest > 0.0)
+        };
         match op {
+            Op::Unary(Unary::Log) if is_positive(args[0]) => false,
             Op::Binary(Binary::Div | Binary::Rem) => position == 1,
             Op::Binary(Binary::Pow) => !matches!(graph.expr(args[1]).op, Op::Number(n) if n >= 1.0 && n.fract() == 0.0),
             Op::Unary(Unary::Log | Unary::Log1p | Unary::Sqrt) | Op::Reduce { op: Reduce::Std, .. } => true,

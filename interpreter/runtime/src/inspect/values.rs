@@ -32,7 +32,7 @@ pub(super) const MAX_TEXT_BYTES: usize = 6_000_000;
 
 pub(super) const TOO_LONG: &str = "its texts are too long";
 const ON_OTHER_RANKS: &str = "it is computed after this point, or on other ranks";
-const OVER_VOCABULARY: &str = "it has the whole vocabulary";
+const OVER_VOCABULARY: &str = "it has a vocabulary axis";
 
 /// The values of a record, for all rows of its batch.
 pub(super) struct NamedValues<'g> {

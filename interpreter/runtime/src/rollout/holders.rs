@@ -184,7 +184,8 @@ pub fn synthesize(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
     let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
     let slots = Assignment::new(call, mesh, &prompts, frame)?.slots;
     let prompt_tokens = call.tokenize(&prompts, 0..prompts.len(), frame)?;
-    let (infos, held) = synthetic::responses(&prompt_tokens, call.max_tokens, &slots, frame.env.shapes.place())?;
+    let sizes = (call.max_tokens, call.node.kind.top_logprobs());
+    let (infos, held) = synthetic::responses(&prompt_tokens, sizes, &slots, frame.env.shapes.place())?;
     bind(call, sampled_rollout(call, &prompts, infos, held, frame)?, frame)
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use rlhf_kernels::philox::Stream;
 use rlhf_plan::partition::Slot;
+use rlhf_workers::engine::ABSENT;
 
 use crate::fault::Result;
 use crate::frame::{Response, ResponseInfo, Rollout};
@@ -42,7 +43,7 @@ pub fn infos(sampled: &[Option<ResponseInfo>], group: usize, slots: &[Slot]) -> 
 /// a section holds. Their tokens are picked from their prompts.
 pub fn responses(
     prompts: &[Arc<[u32]>],
-    limit: usize,
+    (limit, top_logprobs): (usize, usize),
     slots: &[Slot],
     (group_rank, ranks): (usize, usize),
 ) -> Result<(Vec<ResponseInfo>, LocalResponses)> {
@@ -57,8 +58,14 @@ pub fn responses(
         let text = Vec::from_iter(rlhf_image::tokens::text_ids(&**prompt));
         let pick = |position| text[random_below(text.len(), r, 1 + position as u32)];
         let ids = (0..len).map(pick).collect();
-        let response = Response::sampled(prompt.clone(), (ids, vec![0.0; len]), None);
-        infos.push(ResponseInfo { slot, tokens, ..ResponseInfo::of(&response, tokens < limit)? });
+        let likeliest = vec![ABSENT; top_logprobs * len];
+        let response = Response { likeliest, ..Response::sampled(prompt.clone(), (ids, vec![0.0; len]), None) };
+        infos.push(ResponseInfo {
+            slot,
+            tokens,
+            candidates: top_logprobs * tokens,
+            ..ResponseInfo::of(&response, tokens < limit)?
+        });
         held.push(is_held.then(|| Rc::new(response)));
     }
     Ok((infos, held))

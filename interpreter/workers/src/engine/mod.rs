@@ -176,7 +176,7 @@ impl Server {
                 and `token:` the one with its `--api-key`; `rlhf check` prints the command"
             }
             (Some(404), EngineKind::Vllm) => {
-                "start vLLM 0.35 or later with VLLM_SERVER_DEV_MODE=1, and give its URL without `/v1`; `rlhf check` prints the command"
+                "start vLLM 0.35 or later, with VLLM_SERVER_DEV_MODE=1 if it samples, and give its URL without `/v1`; `rlhf check` prints the command"
             }
             (Some(404), EngineKind::Sglang) => "start SGLang 1.0 or later, and give its URL without `/v1`",
             (Some(_), _) => "check its log",

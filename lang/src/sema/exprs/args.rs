@@ -190,7 +190,7 @@ impl Sema<'_> {
                     .into(),
             ),
             ("logp" | "entropy", "engine") => Some(
-                "a server can only sample, so the run has to load a model that scores; a `place` block can give it GPUs of its own"
+                "`engine:` belongs to the model, as in `model teacher = causal(checkpoint, engine: vllm(server))`"
                     .into(),
             ),
             ("mean" | "sum" | "std" | "var" | "min" | "max", "dim" | "axis") => {

@@ -104,7 +104,7 @@ impl Sema<'_> {
             let error = Diagnostic::error(Code::AxisBracket, span, format!("{source} only its own likeliest tokens"));
             self.fail(
                 error
-                    .help("give their number on a new axis, as in `[K: 16]`; a loaded model can then be read at `[K]`"),
+                    .help("the bracket needs a new axis with a size above 0, as in `[K: 16]`; a loaded model can then be read at `[K]`"),
             )
         })
     }

@@ -116,6 +116,8 @@ impl<'a> Upstream<'a> {
     /// A rollout is the same wherever it is sampled, and whichever of its members are read.
     fn rollout(&self, id: RolloutId) -> String {
         let mut call = self.graph.kinds().find(|kind| kind.rollout() == Some(id)).cloned();
+        // These are stored with its responses, and cannot be computed later.
+        let top_logprobs = call.as_ref().map_or(0, NodeKind::top_logprobs);
         if let Some(
             NodeKind::Generate { members, .. } | NodeKind::Answer { members, .. } | NodeKind::Select { members, .. },
         ) = &mut call
@@ -125,7 +127,7 @@ impl<'a> Upstream<'a> {
         if let Some(NodeKind::Generate { engine, .. }) = &mut call {
             *engine = None;
         }
-        format!("{:?}", (Rollout { name: String::new(), ..self.graph.rollout(id).clone() }, call))
+        format!("{:?}", (Rollout { name: String::new(), ..self.graph.rollout(id).clone() }, call, top_logprobs))
     }
 
     /// A state without rows, such as a KL coefficient, is trained like a model, so only its declaration counts. The state of a
