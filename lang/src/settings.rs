@@ -37,9 +37,10 @@ impl Setting {
         Setting::all().iter().find(|setting| setting.name == name)
     }
 
-    /// Whether all tasks of a mixture share it. These are the settings of the model and of its updates.
+    /// Whether all tasks of a mixture share it. These are the settings of the model and of its updates, and those that decide how
+    /// the responses of one call are scored.
     pub fn is_of_whole_run(&self) -> bool {
-        ["Model", "Training"].contains(&&*self.group) || self.doc.contains("All tasks of a mixture share it.")
+        ["Model", "Training"].contains(&&*self.group) || ["group", "temperature", "renormalize"].contains(&&*self.name)
     }
 
     /// The condition for it to have an effect, from the doc line "Needs ….".

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import rlhf
 from compare import read_lines
-from runs import ALGORITHMS, HAVE_A_TASK_PARAM, NEED_OTHER_ROWS, TWO_TEACHERS, Scene, command, weights, write_rows
+from runs import ALGORITHMS, HAVE_A_TASK_PARAM, NEED_OTHER_ROWS, ROOT, TWO_TEACHERS, Scene, command, weights, write_rows
 
 LETTERS = """
 param limit: int = 5
@@ -71,6 +71,15 @@ class Game:
 
     def step(self, text):
         return "again", 100 + sum(text.encode()) % 5, False
+"""
+AGENT = """
+import json, os, urllib.request
+
+def quiet():
+    headers = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"], "Content-Type": "application/json"}
+    body = json.dumps({"model": "m", "messages": [{"role": "user", "content": "say it"}]}).encode()
+    request = urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).read()
 """
 MIXED = "task=letters/letters.rlhf,game/game.rlhf"
 SETTINGS = ["base=./model", "batch=3", "group=4", "lr=1e-3", "policy.optim.eps=1e-3"]
@@ -216,6 +225,28 @@ class Runs(Tasks):
             expected = max(-1, min(0, (limit - margin - response["length"]) / margin))
             self.assertAlmostEqual(values["s"][row][sample] - values["r"][row][sample], expected, places=5)
 
+    def test_truncation_is_judged_by_the_limit_of_each_task(self):
+        words = [
+            "task=letters/letters.rlhf,words/words.rlhf",
+            "mix=1,1",
+            "letters.limit=3",
+            "words.limit=90",
+            "stop=none",
+        ]
+        code, output = command("run", "rlvr", *words, "base=./model", "batch=8", "steps=4", "lr=0", "--out=run")
+        self.assertEqual(code, 0, output)
+        self.assertIn("were truncated at 3 tokens", output)
+        self.assertIn("letters.limit=12", output)
+        self.assertGreater(rlhf.load_run("run").metrics[0]["roll.truncated"], 0.2)
+
+    def test_agent_without_rewards_plays_beside_an_environment_with_rewards(self):
+        Path("words/scores.py").write_text(AGENT)
+        agent = 'env quiet() = agent("scores.py:quiet", turns: 1, timeout: 100)\nfn sampling() = { with: quiet() }\n'
+        Path("words/words.rlhf").write_text(WORDS + agent)
+        [step] = self.train("grpo", "task=game/game.rlhf,words/words.rlhf", "mix=1,1", *SETTINGS, "steps=1").metrics
+        self.assertGreaterEqual(step["game.reward"], 100)
+        self.assertTrue(0 < step["words.reward"] <= 2)
+
     def test_python_and_sweeps_take_mixtures(self):
         tasks = ["letters/letters.rlhf", Path("game/game.rlhf")]
         settings = {"base": "./model", "batch": 3, "steps": 1}
@@ -225,6 +256,7 @@ class Runs(Tasks):
         words = [f"{name}={value}" for name, value in settings.items()]
         code, output = command("sweep", "grpo", MIXED.replace(",", "+"), "mix=1:2,2:1", *words, "--out=sweep")
         self.assertEqual(code, 0, output)
+        self.assertRegex(output, "letters.held_reward.*game.accuracy|game.accuracy.*letters.held_reward")
         self.assertEqual(len(list(Path("sweep").glob("**/metrics.jsonl"))), 2)
 
 
@@ -293,6 +325,21 @@ class Refusals(Tasks):
         ]:
             with self.subTest(words):
                 self.assertIn(expected, self.refusal(*words))
+
+    def test_what_a_mixture_would_get_wrong_is_refused(self):
+        Path("words/words.rlhf").write_text(WORDS.replace("answer) % 3", "answer) - mean(chars(roll.text))"))
+        self.assertIn("the task `words` compares rows", self.refusal("task=sums,words/words.rlhf"))
+
+        grpo = (ROOT / "algorithms/grpo.rlhf").read_text()
+        for old, new, expected in [
+            ("[B: batch]", "[B: batch] weight 1", "`mix=` cannot give their shares"),
+            ("  r    = score(roll)", "  best = pick(roll, G, 0)\n  r = score(roll) - best.limit", "write `roll.limit`"),
+        ]:
+            Path("mine.rlhf").write_text(grpo.replace(old, new))
+            self.assertIn(expected, command("check", "mine.rlhf", "base=./model", MIXED, "mix=1,1", "--format=json")[1])
+
+    def test_sampling_options_of_a_later_task_are_reviewed(self):
+        self.assertIn("M104", command("check", "grpo", "base=./model", MIXED, "game.top_p=0.7")[1])
 
     def test_check_says_which_task_decides_a_setting_of_the_whole_run(self):
         code, output = command("check", "grpo", "base=./model", "task=sums,guess", "--format=json")

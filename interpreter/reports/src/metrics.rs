@@ -149,7 +149,7 @@ pub fn evaluation_names(run: &Run) -> Vec<String> {
     let ranked = ranked(run, Phase::Evaluation).into_iter().enumerate();
     ranked
         .filter(|(position, series)| {
-            *position == 0 || !series.is_about(LENGTH) && !series.name.ends_with(STANDARD_ERROR)
+            *position == 0 || !series.is_about(LENGTH) && series.name.rsplit('.').next() != Some(STANDARD_ERROR)
         })
         .map(|(_, series)| series.name)
         .collect()
@@ -163,11 +163,13 @@ pub fn first_screen(runs: &[&Run]) -> Vec<(Phase, String)> {
         metrics.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
     };
     let training = names(Phase::Training, 1);
-    if let [run] = runs
-        && !run.held_out.tasks.is_empty()
-    {
-        let tasks = run.held_out.tasks.iter().map(|task| (Phase::Evaluation, task.metric.clone()));
-        return tasks.chain(training).take(RESULTS).collect();
+    if runs.iter().any(|run| !run.held_out.tasks.is_empty()) {
+        // Each task of a mixture is shown, however many there are.
+        let mut seen = BTreeSet::new();
+        let tasks = runs.iter().flat_map(|run| &run.held_out.tasks).filter(|task| seen.insert(&task.metric));
+        let tasks = Vec::from_iter(tasks.map(|task| (Phase::Evaluation, task.metric.clone())));
+        let count = RESULTS.max(tasks.len());
+        return tasks.into_iter().chain(training).take(count).collect();
     }
     let evaluations = names(Phase::Evaluation, RESULTS).take(RESULTS - 1);
     evaluations.chain(training).take(RESULTS).collect()

@@ -574,7 +574,11 @@ impl Graph {
     /// Whether the program reads the rewards of an environment's episodes.
     pub fn reads_reward(&self, env: RewardId) -> bool {
         let readers = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
-        readers.filter_map(NodeKind::rollout).any(|rollout| self.environments(rollout).contains(&env))
+        let is_unread = |case: &Case| !case.is_reward_read && case.with.as_ref().is_some_and(|with| with.env == env);
+        readers.filter_map(NodeKind::rollout).any(|rollout| {
+            let cases = self.maker(rollout).map_or(&[][..], NodeKind::cases);
+            self.environments(rollout).contains(&env) && !cases.iter().any(is_unread)
+        })
     }
 
     /// The rollout whose tokens a prompt begins with.

@@ -203,6 +203,15 @@ impl NodeKind {
         if let NodeKind::Generate { cases, .. } = self { cases } else { &[] }
     }
 
+    /// The sampling options of a `generate` node: those of each case, or its only ones.
+    pub fn samplings(&self) -> impl Iterator<Item = &Sampling> {
+        let own = match self {
+            NodeKind::Generate { sampling, cases, .. } if cases.is_empty() => Some(sampling),
+            _ => None,
+        };
+        self.cases().iter().map(|case| &case.sampling).chain(own)
+    }
+
     /// The environments of a `generate` node.
     pub fn environments(&self) -> Vec<&With> {
         match self {
@@ -289,8 +298,8 @@ impl NodeKind {
     /// recompute them.
     pub fn needs_rescoring(&self) -> bool {
         match self {
-            NodeKind::Generate { sampling, engine, cases, .. } => {
-                let mut options = cases.iter().map(|case| &case.sampling).chain([sampling]);
+            NodeKind::Generate { sampling, engine, .. } => {
+                let mut options = self.samplings();
                 sampling.scored_truncation().is_some()
                     || engine.as_ref().is_some_and(|engine| options.any(|options| engine.kind.alters_logp(options)))
             }
@@ -326,6 +335,10 @@ pub struct Case {
     pub with: Option<With>,
     /// The most tokens of a response, which is at most the limit of the response axis.
     pub max_tokens: usize,
+    /// The index of its task in a mixture.
+    pub task: Option<usize>,
+    /// Whether the program or that task reads the rewards of its environment.
+    pub is_reward_read: bool,
 }
 
 impl Case {

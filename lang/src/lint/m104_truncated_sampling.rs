@@ -12,6 +12,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let NodeKind::Generate { rollout, sampling, engine, .. } = &node.kind else {
             continue;
         };
+        let sampling = node.kind.samplings().find(|options| truncation(options).is_some()).unwrap_or(sampling);
         // `renormalize: true` corrects the bias by truncating in the same way when scoring. That fails if an external
         // engine applies the filters in another order; `reordered` then names the engine and the filter.
         let reordered =

@@ -8,15 +8,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis
         .prompts()
         .filter_map(|(node, _)| {
-            let NodeKind::Generate { rollout, sampling, with: None, .. } = &node.kind else {
+            let NodeKind::Generate { rollout, with: None, .. } = &node.kind else {
                 return None;
             };
             let size = analysis.graph.most(analysis.graph.rollout(*rollout).group?).filter(|size| *size > 1)?;
-            let cause = match (sampling.temperature, sampling.top_k) {
-                (0.0, _) => "temperature: 0",
-                (_, Some(1)) => "top_k: 1",
-                _ => return None,
-            };
+            let cause = node.kind.samplings().find_map(|sampling| match (sampling.temperature, sampling.top_k) {
+                (0.0, _) => Some("temperature: 0"),
+                (_, Some(1)) => Some("top_k: 1"),
+                _ => None,
+            })?;
 
             let diagnostic = Diagnostic::warning(
                 Code::EqualResponses,

@@ -57,11 +57,11 @@ impl HeldOut {
         }
     }
 
-    /// A sentence for each task that got worse.
+    /// A sentence for each task that got worse by more than a standard error.
     pub(super) fn worse_tasks(&self) -> impl Iterator<Item = String> {
         self.tasks.iter().filter_map(|TaskResult { task, gain, improvement, .. }| {
             let gain = gain.as_ref()?;
-            let errors = improvement.filter(|errors| *errors < 0.0)?;
+            let errors = improvement.filter(|errors| *errors < -1.0)?;
             let doubt = if errors < -CLEAR && !gain.has_too_few_prompts { "" } else { ", which may be chance" };
             Some(format!("the task `{task}` got worse: {} has changed by {gain}{doubt}", gain.metric))
         })

@@ -57,7 +57,7 @@ impl<'a> Guards<'a> {
     /// Checks the responses and rewards of a finished iteration. Called on the ranks that compute the metrics.
     pub fn check_iteration(&mut self, rewards: &Rewards, frame: &Frame) -> Result<()> {
         let setup = self.setup;
-        self.truncation.record(setup, frame);
+        self.truncation.record(setup, frame)?;
         if setup.job.only_rank.is_none() {
             scored_thoughts::check(setup, rewards, frame)?;
             stripped_tokens::check(setup, rewards, frame);

@@ -1,12 +1,13 @@
 //! R414: the warning that most sampled responses are truncated.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{AxisSize, Const, Graph, Node, NodeKind, Param, RolloutId, Scope};
+use rlhf_graph::{Const, Graph, Node, NodeKind, Param, RolloutId, Scope};
 
-use crate::fault::Fault;
-use crate::frame::{Frame, Rollout};
+use crate::fault::{Fault, Result};
+use crate::frame::{Frame, ResponseInfo, Rollout};
+use crate::rollout::RolloutCall;
 use crate::setup::Setup;
 
 /// A window ends after this many iterations or responses, so that a model which soon learns to finish raises no alarm.
@@ -17,9 +18,9 @@ const MIN_RESPONSES: usize = 64;
 /// With a limit this small the response is a label, which is not expected to end with EOS.
 const LABEL_TOKENS: usize = 2;
 
-/// Counts of the recent responses of each `generate` call of the step.
+/// Counts of the recent responses of each `generate` call of the step, by their limit. The tasks of a mixture may have several.
 #[derive(Default)]
-pub struct TruncationCounts(HashMap<RolloutId, Window>);
+pub struct TruncationCounts(HashMap<(RolloutId, usize), Window>);
 
 #[derive(Default)]
 struct Window {
@@ -30,35 +31,46 @@ struct Window {
 
 impl TruncationCounts {
     /// Counts an iteration's responses, and warns once per run. Called on the ranks that compute the metrics.
-    pub fn record(&mut self, setup: &Setup, frame: &Frame) {
+    pub fn record(&mut self, setup: &Setup, frame: &Frame) -> Result<()> {
         let graph = setup.graph;
         for node in graph.order(Scope::Step).into_iter().map(|id| graph.dag.node(id)) {
-            let Some((id, limit)) = open_ended_rollout(graph, node) else { continue };
+            let NodeKind::Generate { rollout: id, .. } = node.kind else { continue };
             let Some(rollout) = frame.rollouts.get(&id) else { continue };
+            let limits = RolloutCall::of(setup, node)?.limits(frame)?;
 
-            if has_shorter_demonstrations(graph, frame, id, limit) {
-                continue;
-            }
-
-            let window = self.0.entry(id).or_default();
-            window.iterations += 1;
-            for response in rollout.infos.iter().filter(|response| response.tokens > response.given) {
-                window.responses += 1;
-                window.truncated += usize::from(response.is_truncated(limit));
-            }
-
-            let is_full = window.iterations >= WINDOW_ITERATIONS || window.responses >= WINDOW_RESPONSES;
-            if window.responses >= MIN_RESPONSES && (is_full || frame.iteration == setup.last) {
-                let window = std::mem::take(window);
-                if window.is_mostly_truncated() && setup.job.only_rank.is_none() {
-                    setup.warn_once_by(setup.program.reporter, window.warning(graph, node, limit));
+            for &limit in BTreeSet::from_iter(&limits) {
+                if is_open_ended(graph, node, limit) && !has_shorter_demonstrations(graph, frame, id, limit) {
+                    let responses = rollout.infos.iter().zip(&limits).filter(|(_, own)| **own == limit);
+                    let window = self.0.entry((id, limit)).or_default();
+                    window.add(responses.map(|(response, _)| response), limit);
+                    window.review(setup, node, limit, frame.iteration);
                 }
             }
         }
+        Ok(())
     }
 }
 
 impl Window {
+    fn add<'r>(&mut self, responses: impl Iterator<Item = &'r ResponseInfo>, limit: usize) {
+        self.iterations += 1;
+        for response in responses.filter(|response| response.tokens > response.given) {
+            self.responses += 1;
+            self.truncated += usize::from(response.is_truncated(limit));
+        }
+    }
+
+    /// Judges a full window, and begins the next.
+    fn review(&mut self, setup: &Setup, node: &Node, limit: usize, iteration: usize) {
+        let is_full = self.iterations >= WINDOW_ITERATIONS || self.responses >= WINDOW_RESPONSES;
+        if self.responses >= MIN_RESPONSES && (is_full || iteration == setup.last) {
+            let window = std::mem::take(self);
+            if window.is_mostly_truncated() && setup.job.only_rank.is_none() {
+                setup.warn_once_by(setup.program.reporter, window.warning(setup.graph, node, limit));
+            }
+        }
+    }
+
     /// Whether the truncated share is above one half by three standard errors.
     fn is_mostly_truncated(&self) -> bool {
         let responses = self.responses as f64;
@@ -101,15 +113,15 @@ fn has_shorter_demonstrations(graph: &Graph, frame: &Frame, sampled: RolloutId, 
     demonstrations.any(|id| frame.rollouts.get(&id).is_some_and(fit))
 }
 
-/// The rollout and the token limit of a `generate` call whose responses are meant to end by themselves.
-fn open_ended_rollout(graph: &Graph, node: &Node) -> Option<(RolloutId, usize)> {
-    let NodeKind::Generate { rollout, sampling, .. } = &node.kind else { return None };
-    let AxisSize::Ragged(limit) = graph.axis(graph.rollout(*rollout).tokens).size else { return None };
+/// Whether the responses of a `generate` call that have this limit are meant to end by themselves.
+fn is_open_ended(graph: &Graph, node: &Node, limit: usize) -> bool {
+    let NodeKind::Generate { rollout, sampling, cases, .. } = &node.kind else { return false };
+    let sampling = cases.iter().find(|case| case.max_tokens == limit).map_or(sampling, |case| &case.sampling);
 
     // Truncation is intended if another call continues these responses, or a selection of them, with `prefix:`.
     let original_rollout = |id| graph.maker(id).and_then(NodeKind::rollout);
     let is_continued = graph.kinds().any(|kind| kind.start().source().and_then(original_rollout) == Some(*rollout));
-    (limit > LABEL_TOKENS && sampling.min_tokens < limit && !is_continued).then_some((*rollout, limit))
+    limit > LABEL_TOKENS && sampling.min_tokens < limit && !is_continued
 }
 
 /// The param that sets a limit. Params are folded into the graph, so it is recognised by its value and its name.

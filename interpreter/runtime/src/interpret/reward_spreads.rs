@@ -23,8 +23,12 @@ pub fn add(graph: &Graph, frame: &Frame, report: &mut Report) -> Result<()> {
         }
 
         // These values have zeros for the rows that are sampled or scored in another way.
-        let is_partial = !node.kind.cases().is_empty()
-            || graph.mixture.is_some() && matches!(node.kind, NodeKind::Reward { condition: Some(_), .. });
+        let is_partial = match node.kind {
+            NodeKind::Reward { condition: Some(condition), value, .. } => {
+                graph.mixture.is_some() || graph.expr(condition).ty.axes.len() < graph.value(value).ty.axes.len()
+            }
+            _ => !node.kind.cases().is_empty(),
+        };
         if let Some((scorer, value)) = scores_of(graph, &node.kind).filter(|_| !is_partial)
             && let Some(scores) = frame.env.values.get(&value)
             && let group_size = numel(scores.axes.get(1..).unwrap_or_default(), &frame.env.shapes)?

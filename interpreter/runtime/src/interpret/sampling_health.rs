@@ -1,27 +1,30 @@
 //! The signs of health of the step's `generate` calls: entropy, truncated responses, and groups of equal rewards.
 
 use rlhf_comm::Combine;
-use rlhf_graph::{AxisSize, Graph, NodeKind, Sampling, Scope};
+use rlhf_graph::{NodeKind, Sampling, Scope};
 use tch::Tensor;
 
+use crate::fault::Result;
 use crate::frame::{Frame, Rollout};
+use crate::rollout::RolloutCall;
+use crate::setup::Setup;
 use crate::train::has_sampled_logp;
 use crate::value::Shapes;
 
 /// Logs them as `CALL.entropy` and so on. Collective over the section.
-pub fn log(graph: &Graph, frame: &mut Frame) {
+pub fn log(setup: &Setup, frame: &mut Frame) -> Result<()> {
+    let graph = setup.graph;
     for node in graph.order(Scope::Step).into_iter().map(|id| graph.dag.node(id)) {
         let NodeKind::Generate { rollout: id, sampling, .. } = &node.kind else { continue };
         let Some(rollout) = frame.rollouts.get(id) else { continue };
 
         let mut signs = vec![];
         if sampling.temperature > 0.0 && has_sampled_logp(graph, &node.kind) {
-            let name = if samples_all_tokens(sampling) { "entropy" } else { "surprisal" };
+            let name = if node.kind.samplings().all(samples_all_tokens) { "entropy" } else { "surprisal" };
             signs.push((name, mean_surprisal(rollout, &frame.env.shapes)));
         }
-        if let AxisSize::Ragged(limit) = graph.axis(graph.rollout(*id).tokens).size {
-            signs.push(("truncated", share(rollout.infos.iter().map(|response| response.is_truncated(limit)))));
-        }
+        let with_limits = rollout.infos.iter().zip(RolloutCall::of(setup, node)?.limits(frame)?);
+        signs.push(("truncated", share(with_limits.map(|(response, limit)| response.is_truncated(limit)))));
         if rollout.group > 1
             && let Some(rewards) = frame.rewards.get(id)
         {
@@ -31,6 +34,7 @@ pub fn log(graph: &Graph, frame: &mut Frame) {
         let named = signs.into_iter().map(|(sign, x)| (format!("{}.{sign}", node.name), x.is_finite().then_some(x)));
         frame.late_metrics.extend(named);
     }
+    Ok(())
 }
 
 /// Whether tokens come from the model's whole distribution. Only then does their surprisal estimate its entropy.

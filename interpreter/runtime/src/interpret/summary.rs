@@ -35,7 +35,7 @@ impl Rank<'_> {
             frame.report_metric(setup.graph, metric)?;
         }
         frame.read_rewards(setup.graph, Scope::Step)?;
-        sampling_health::log(setup.graph, frame);
+        sampling_health::log(setup, frame)?;
         self.guards.check_iteration(&self.rewards, frame)?;
 
         let mut report = frame.report();

@@ -64,6 +64,12 @@ impl<'a> RolloutCall<'a> {
         Ok(chosen)
     }
 
+    /// The limit of each of the call's responses.
+    pub fn limits(self, frame: &Frame) -> Result<Vec<usize>> {
+        let group = frame.group_size(self.setup.graph, self.rollout)?;
+        Ok(self.cases_of_prompts(frame)?.into_iter().flat_map(|case| vec![self.limit_of_case(case); group]).collect())
+    }
+
     /// The most tokens of a response in one case.
     pub fn limit_of_case(self, case: usize) -> usize {
         self.node.kind.cases().get(case).map_or(self.max_tokens, |case| case.max_tokens)

@@ -31,7 +31,8 @@ impl Sema<'_> {
             let mut combined = written;
             for (condition, holds) in guard {
                 // The reward of a task in a mixture has the condition of that task already.
-                let is_known = written.is_some() && self.compared_task(condition).is_some();
+                let is_known = written.is_some_and(|written| self.requires_task(written))
+                    && self.compared_task(condition).is_some();
                 let Some(mut condition) = self.row_condition(condition).filter(|_| !is_known) else { continue };
                 if !holds {
                     condition = self.emit(Op::Unary(Unary::Not), vec![condition], self.ty(condition).clone(), span);
@@ -73,6 +74,15 @@ impl Sema<'_> {
             rewritten.insert(id, new);
         }
         Some(rewritten[&condition])
+    }
+
+    /// Whether a condition holds only for the rows of one task.
+    fn requires_task(&self, condition: ExprRef) -> bool {
+        let expr = self.graph.expr(condition);
+        match expr.op {
+            Op::Binary(Binary::And) => expr.args.iter().any(|part| self.requires_task(*part)),
+            _ => self.compared_task(condition).is_some_and(|(_, op)| op == Binary::Eq),
+        }
     }
 
     /// The guard of each reward call that has one, by the index of its node.

@@ -54,6 +54,7 @@ impl Sema<'_> {
         self.draft.interned.entry(key).or_default().push(id);
         self.count_expr(id);
         self.follow_vocabulary(id);
+        self.refuse_reading_other_tasks(id);
         id
     }
 

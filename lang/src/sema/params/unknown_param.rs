@@ -91,7 +91,11 @@ impl Sema<'_> {
             return format!("`{setting}` is neither a setting, nor a param or an item of the task `{task}`");
         }
         if name == "mix" && self.task.is_some() {
-            return "it gives the shares of several tasks, as in `task=sums,guess mix=2,1`".into();
+            return "it gives the shares of several tasks, as in `task=sums,guess mix=2,1`, or in a sweep `task=sums+guess mix=2:1`".into();
+        }
+        if name.contains('.') && !graph.mixed_tasks().is_empty() {
+            let tasks = Vec::from_iter(graph.mixed_tasks().iter().map(|task| task.name.as_str())).join(", ");
+            return format!("an option begins with the name of a model or of a task; the tasks are {tasks}");
         }
         if name.contains('.') {
             let items = graph.models.iter().map(|model| &*model.name).chain(graph.data.iter().map(|data| &*data.name));

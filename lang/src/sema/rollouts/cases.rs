@@ -62,7 +62,8 @@ impl Sema<'_> {
             return self.fail(error.help("sample without `engine:`, or leave out `replay_routing:`"));
         }
 
-        let plain = Case { condition: None, sampling, with: None, max_tokens: MAX_TOKENS };
+        let plain =
+            Case { condition: None, sampling, with: None, max_tokens: MAX_TOKENS, task: None, is_reward_read: false };
         let (is_chat, prompt_span) = call.prompt;
         let cases = match option("with") {
             Some(with) if !is_chat && self.is_agent(with) != Some(true) => {
@@ -86,19 +87,19 @@ impl Sema<'_> {
         self.check_tasks_agree(&Vec::from_iter(by_task.iter().map(|(_, options)| options)), span)?;
 
         let mut cases = vec![];
-        for (is_own_row, options) in &mut by_task {
+        for (task, (is_own_row, options)) in by_task.iter_mut().enumerate() {
             for case in options.cases.drain(..) {
                 let condition = match case.condition {
                     Some(own) => self.binary(BinaryOp::And, (*is_own_row, span), (own, span), span)?,
                     None => *is_own_row,
                 };
-                cases.push(Case { condition: Some(condition), ..case });
+                cases.push(Case { condition: Some(condition), task: Some(task), ..case });
             }
         }
 
-        let unconditional = |case: &Case| Case { condition: None, ..case.clone() };
+        let unconditional = |case: &Case| Case { condition: None, task: None, ..case.clone() };
         if cases.iter().all(|case| unconditional(case) == unconditional(&cases[0])) {
-            cases.truncate(1);
+            cases = vec![unconditional(cases.first()?)];
         }
         cases.last_mut()?.condition = None;
         Some(CallOptions { cases, ..by_task.swap_remove(0).1 })

@@ -108,8 +108,14 @@ impl Sema<'_> {
 
     /// Lowers `roll.limit`, which is a constant unless the tasks of a mixture have different limits.
     fn response_limit(&mut self, id: RolloutId, span: Span) -> Option<ExprRef> {
-        let cases = self.draft.nodes[self.draft.origins[id.0 as usize].node].kind.cases().to_vec();
+        let maker = &self.draft.nodes[self.maker_of(id)];
+        let cases = maker.kind.cases().to_vec();
         let longest = self.graph.most(self.graph.rollout(id).tokens)?;
+        if maker.kind.rollout() != Some(id) && cases.iter().any(|case| case.max_tokens != cases[0].max_tokens) {
+            let message = "the tasks have different limits, which only the result of `generate` knows";
+            let help = format!("write `{}.limit`, and select from that", maker.name);
+            return self.fail(Diagnostic::error(Code::TaskMismatch, span, message).help(help));
+        }
 
         let mut limit = self.number(cases.last().map_or(longest, |last| last.max_tokens) as f64, true, span);
         for case in cases.iter().rev() {
@@ -119,6 +125,25 @@ impl Sema<'_> {
             }
         }
         Some(limit)
+    }
+
+    /// The index of the node that has made a rollout's responses, before any selection.
+    pub(super) fn maker_of(&self, rollout: RolloutId) -> usize {
+        let node = self.draft.origins[rollout.0 as usize].node;
+        match self.draft.nodes[node].kind {
+            NodeKind::Select { from, .. } if from != rollout => self.maker_of(from),
+            _ => node,
+        }
+    }
+
+    /// Notes that the rewards of a rollout's episodes are read: by the current task, or else for all tasks.
+    fn note_read_rewards(&mut self, rollout: RolloutId) {
+        let reader = self.current_task_index();
+        let maker = self.maker_of(rollout);
+        if let NodeKind::Generate { cases, .. } = &mut self.draft.nodes[maker].kind {
+            let own = cases.iter_mut().filter(|case| reader.is_none() || case.task.is_none() || case.task == reader);
+            own.for_each(|case| case.is_reward_read = true);
+        }
     }
 
     /// Rewrites a text expression to read `roll.answer`, which omits the reasoning, in place of `roll.text`. For
@@ -207,6 +232,10 @@ impl Sema<'_> {
         name: &str,
         span: Span,
     ) -> ExprRef {
+        if member.is_reward() {
+            self.note_read_rewards(id);
+        }
+
         // `.step` has an element per token of the unsplit responses.
         let unsplit = if member == Member::Step { self.draft.split_source(id) } else { None };
         let rollout = self.graph.rollout(unsplit.unwrap_or(id));

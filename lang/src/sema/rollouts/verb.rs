@@ -199,11 +199,6 @@ impl Sema<'_> {
             slots.push(label("temperature"));
         }
         slots.push(label("prompt"));
-        if let Some(engine) = args.iter().filter_map(|arg| arg.label.as_ref()).find(|label| label.text == "engine") {
-            let error = Diagnostic::error(Code::WrongArguments, engine.span, "`engine:` belongs to the model here");
-            return self
-                .fail(error.help("declare it as in `model teacher = causal(checkpoint, engine: vllm(server))`"));
-        }
         let mut matched = self.arguments(callee, args, &slots)?;
         let prompt = matched.pop()?;
         let [model_arg, rollout_arg] = *matched.first_chunk()?;
@@ -312,9 +307,8 @@ impl Sema<'_> {
 
     /// The model whose tokenizer has made the tokens of a rollout.
     fn writer_of(&self, rollout: RolloutId) -> Option<ModelId> {
-        match self.draft.nodes[self.draft.origins[rollout.0 as usize].node].kind {
+        match self.draft.nodes[self.maker_of(rollout)].kind {
             NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. } => Some(model),
-            NodeKind::Select { from, .. } if from != rollout => self.writer_of(from),
             _ => self.graph.models.iter().position(|model| model.optim.is_some()).map(|index| ModelId(index as u32)),
         }
     }

@@ -52,6 +52,9 @@ impl Sema<'_> {
         let condition = self.with_task_filter(condition, loaded, batch.over.span);
         let order = batch.priority.as_ref().and_then(|(word, e)| self.priority(word, e, loaded, env));
         self.body.as_mut()?.batches = all_batches;
+        if let Some((word, _)) = &batch.priority {
+            self.refuse_priority_with_shares(loaded.data, word)?;
+        }
 
         if let NodeKind::Load { filter, priority, .. } = &mut self.draft.nodes[loaded.load].kind {
             *filter = condition;

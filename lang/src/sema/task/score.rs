@@ -334,7 +334,7 @@ impl Sema<'_> {
     fn mean_over_task(&mut self, value: ExprRef, span: Span) -> Option<ExprRef> {
         let mean = |sema: &mut Self, x: ExprRef| {
             let op = Op::Reduce { op: Reduce::Mean, axes: sema.ty(x).axes.clone(), biased: false };
-            sema.emit(op, vec![x], Type::scalar(Elem::Float), span)
+            sema.in_task(None, |sema| sema.emit(op, vec![x], Type::scalar(Elem::Float), span))
         };
         let Some(is_own) = self.task_condition(span) else { return Some(mean(self, value)) };
 

@@ -41,6 +41,10 @@ impl Sema<'_> {
         Some(&mixing.members[mixing.current?].name)
     }
 
+    pub(crate) fn current_task_index(&self) -> Option<usize> {
+        self.mixing.as_ref()?.current
+    }
+
     /// Whether the run has a mixture, and none of its tasks is current.
     pub(crate) fn is_between_tasks(&self) -> bool {
         self.mixing.is_some() && self.current_task().is_none()

@@ -108,6 +108,34 @@ impl Sema<'_> {
         })
     }
 
+    /// Refuses `by` or `weight` on the rows of a mixture with `mix=`. Each would decide alone which rows come next.
+    pub(crate) fn refuse_priority_with_shares(&mut self, data: DataId, word: &Name) -> Option<()> {
+        if !self.is_mixture(data) || self.graph.mixed_tasks().iter().all(|task| task.share.is_none()) {
+            return Some(());
+        }
+        let message = format!("`{}` chooses the rows of this program, so `mix=` cannot give their shares", word.text);
+        let help = "leave out `mix=`; the expression can read a row's task in `data_source`";
+        self.fail(Diagnostic::error(Code::TaskMismatch, word.span, message).help(help))
+    }
+
+    /// Reports a new expression of a task that compares rows. In a mixture it would read those of other tasks.
+    pub(crate) fn refuse_reading_other_tasks(&mut self, id: ExprRef) {
+        let Some((task, batch)) = self.current_task().zip(self.mixed_batch()) else { return };
+        let expr = self.graph.expr(id);
+        let axes = match &expr.op {
+            Op::Reduce { axes, .. } | Op::Keyed { axes, .. } => &axes[..],
+            Op::Pick(axis) | Op::JoinAlong(axis) | Op::Top { axis, .. } => std::slice::from_ref(axis),
+            _ => &[],
+        };
+        if axes.iter().any(|axis| self.graph.origin(*axis) == batch.rows) {
+            let message =
+                format!("the task `{task}` compares rows here, and in a mixture those belong to several tasks");
+            let help =
+                "compare only the responses to one prompt, by naming the group's axis; or move this to the algorithm";
+            self.report(Diagnostic::error(Code::TaskMismatch, expr.span, message).help(help));
+        }
+    }
+
     /// D336 for a comparison of the rows' task with a text that names none of them.
     pub(crate) fn warn_of_unknown_tasks(&mut self) {
         let tasks = Vec::from_iter(self.graph.mixed_tasks().iter().map(|task| task.name.clone()));
