@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, Name};
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Builtin, Elem, ExprRef, ForwardOutput, Member, NodeKind, Op, Reduce, Type};
 use crate::sema::{Env, LocalKind, Sema, Val};
@@ -203,8 +203,10 @@ impl Sema<'_> {
                 return Some(axis);
             }
             (1, None, None) => None,
-            (1, Some(Size::Fixed(k)), None) if self.names_param(k) && self.is_switched_off(k) => None,
-            (1, Some(Size::Fixed(k)), None) => Some(self.integer(k, env, &name.text, (1, MAX_GROUP))?),
+            (1, Some(Size::Fixed(k)), None) => {
+                let lowest = usize::from(matches!(k.kind, ExprKind::Number { .. }));
+                Some(self.integer(k, env, &name.text, (lowest, MAX_GROUP))?).filter(|k| *k > 0)
+            }
             _ => {
                 let error = Diagnostic::error(
                     Code::AxisBracket,

@@ -82,12 +82,13 @@ impl Original {
             return None;
         }
         // Each call of `uniform` draws its own numbers, and an axis is introduced once (axes.md).
-        let has_bracket = matches!(&value.kind, ExprKind::Call { axes, .. } if !axes.is_empty());
+        let has_bracket =
+            matches!(&value.kind, ExprKind::Call { axes, .. } | ExprKind::Member { axes, .. } if !axes.is_empty());
         if uses.len() != 1 && (calls(value, "uniform") || has_bracket) {
             return None;
         }
         // An axis exists from its bracket on.
-        if let ExprKind::Call { axes, .. } = &value.kind {
+        if let ExprKind::Call { axes, .. } | ExprKind::Member { axes, .. } = &value.kind {
             let mut mentions = axes.iter().flat_map(|axis| self.document.references(axis.name.span.lo));
             if mentions.any(|span| (statement.span.hi..uses[0].lo).contains(&span.lo)) {
                 return None;
@@ -163,6 +164,11 @@ impl Original {
             }
             _ => None,
         };
+        // With the user's own rows, the import is what declares a further column.
+        let has_own_rows = self.run.overrides.iter().any(|(name, _)| name == "prompts");
+        if import.is_some() && has_own_rows && self.text(span) != "prompt" {
+            return None;
+        }
         Some(self.edited(import.into_iter().chain([qualified]).collect()))
     }
 
@@ -194,7 +200,7 @@ impl Original {
         let mut definitions = parts(later).into_iter().filter_map(|part| self.document.definition(part.span.lo));
         let is_dependent = definitions.any(|at| first.span.contains(at));
         // Random numbers are drawn in the order of the text, and a bracket may reuse an axis of the line above.
-        let has_bracket = |value: &Expr| matches!(&value.kind, ExprKind::Call { axes, .. } if !axes.is_empty());
+        let has_bracket = |value: &Expr| matches!(&value.kind, ExprKind::Call { axes, .. } | ExprKind::Member { axes, .. } if !axes.is_empty());
         let is_ordered = [earlier, later].into_iter().any(|value| calls(value, "uniform") || has_bracket(value));
         if !between.trim().is_empty() || is_dependent || is_ordered || self.is_below_allow(first.span) {
             return None;
