@@ -399,13 +399,14 @@ impl<'g> Analysis<'g> {
     }
 
     /// The policy-gradient pass of a `train`: live log-probabilities of the model's own samples, in a loss that reads a
-    /// reward.
+    /// reward. Of several, it is that of the earliest rollout, so the order of the block's lines does not matter.
     pub(super) fn policy_pass<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
         let scores_own_samples = |pass: &&Forward| {
             let has_logp = pass.outputs.iter().any(|(o, _)| *o == ForwardOutput::Logp);
             has_logp && self.is_sampler(train.model, pass.rollout)
         };
-        if self.reads_reward(train.loss) { train.forwards.iter().find(scores_own_samples) } else { None }
+        let earliest = train.forwards.iter().filter(scores_own_samples).min_by_key(|pass| pass.rollout);
+        earliest.filter(|_| self.reads_reward(train.loss))
     }
 
     /// The passes of a policy gradient over stale samples, each with the call that sampled.

@@ -74,11 +74,14 @@ fn constant_value(analysis: &Analysis, e: ExprRef, value: f64) -> Diagnostic {
         .help(range.unwrap_or_default() + "change the constant that it is compared with, or the limit that bounds it")
 }
 
-/// Whether an expression's source text names a param that is 0 or false.
+/// Whether an expression reads a param that is 0 or false: by its name, or as a 0 that reaches it under another name.
 fn is_switched_off(analysis: &Analysis, e: ExprRef) -> bool {
+    let Expr { args, span, .. } = analysis.graph.expr(e);
+    let has_named_zero =
+        args.iter().any(|arg| analysis.graph.expr(*arg).op == Op::Number(0.0)) && analysis.word(*span, "0").is_none();
     let mut off =
         analysis.graph.params.iter().filter(|p| p.value.number() == Some(0.0) || p.value == Const::Bool(false));
-    off.any(|p| analysis.word(analysis.graph.expr(e).span, &p.name).is_some())
+    off.any(|p| has_named_zero || analysis.word(*span, &p.name).is_some())
 }
 
 /// M143 for functions of the iteration that change their branch only after the run, and for learning rates that turn
