@@ -235,9 +235,17 @@ class Runs(Tasks):
         ]
         code, output = command("run", "rlvr", *words, "base=./model", "batch=8", "steps=4", "lr=0", "--out=run")
         self.assertEqual(code, 0, output)
-        self.assertIn("were truncated at 3 tokens", output)
+        self.assertIn("for `letters` were truncated at 3 tokens", output)
         self.assertIn("letters.limit=12", output)
         self.assertGreater(rlhf.load_run("run").metrics[0]["roll.truncated"], 0.2)
+
+    def test_truncation_advice_leaves_the_limits_of_other_tasks(self):
+        # The limit of `guess` is the largest here, and so also that of the whole call.
+        words = ["task=sums,guess", "mix=1,1", "sums.limit=2", "held=none"]
+        code, output = command("run", "rlvr", *words, "base=./model", "batch=8", "steps=2", "lr=0", "--out=run")
+        self.assertEqual(code, 0, output)
+        self.assertIn("for `guess` were truncated at 20 tokens", output)
+        self.assertIn("`guess.limit=80`", output)
 
     def test_agent_without_rewards_plays_beside_an_environment_with_rewards(self):
         Path("words/scores.py").write_text(AGENT)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{Const, Graph, Node, NodeKind, Param, RolloutId, Scope};
+use rlhf_graph::{Const, Graph, Node, NodeKind, Param, RolloutId, Scope, name_in_mixture};
 
 use crate::fault::{Fault, Result};
 use crate::frame::{Frame, ResponseInfo, Rollout};
@@ -80,13 +80,21 @@ impl Window {
 
     fn warning(&self, graph: &Graph, node: &Node, limit: usize) -> Fault {
         let Window { responses, truncated, .. } = self;
+        let tasks = tasks_with_own_limit(graph, node, limit);
+        let for_tasks = if tasks.is_empty() { String::new() } else { format!(" for `{}`", tasks.join("` and `")) };
         let message = format!(
-            "{truncated} of the last {responses} responses of `{}` were truncated at {limit} tokens",
+            "{truncated} of the last {responses} responses of `{}`{for_tasks} were truncated at {limit} tokens",
             node.name
         );
+
         let larger = 4 * limit;
         let param = limit_param(graph, limit);
-        let setting = param.map_or(format!("..{larger}"), |param| format!("{}={larger}", param.name));
+        let setting = match param.map(|param| format!("{}={larger}", graph.written_name(&param.name))) {
+            None => format!("..{larger}"),
+            Some(setting) if tasks.is_empty() => setting,
+            // Without a task's name, the setting could lower the limits of the other tasks.
+            Some(setting) => Vec::from_iter(tasks.iter().map(|task| name_in_mixture(task, &setting))).join(" "),
+        };
         let help = format!(
             "raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some. `rlhf run --from RUN` continues with such a change"
         );
@@ -122,6 +130,17 @@ fn is_open_ended(graph: &Graph, node: &Node, limit: usize) -> bool {
     let original_rollout = |id| graph.maker(id).and_then(NodeKind::rollout);
     let is_continued = graph.kinds().any(|kind| kind.start().source().and_then(original_rollout) == Some(*rollout));
     limit > LABEL_TOKENS && sampling.min_tokens < limit && !is_continued
+}
+
+/// The names of the tasks of a mixture that have this limit, unless all of them have it.
+fn tasks_with_own_limit<'g>(graph: &'g Graph, node: &Node, limit: usize) -> Vec<&'g str> {
+    let cases = node.kind.cases().iter().filter(|case| case.max_tokens == limit);
+    let indices = BTreeSet::from_iter(cases.filter_map(|case| case.task));
+    let tasks = graph.mixed_tasks();
+    if indices.len() == tasks.len() {
+        return vec![];
+    }
+    indices.into_iter().map(|index| tasks[index].name.as_str()).collect()
 }
 
 /// The param that sets a limit. Params are folded into the graph, so it is recognised by its value and its name.
