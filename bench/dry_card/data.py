@@ -131,6 +131,12 @@ def gsm8k(folder: Path) -> None:
         write_questions(folder / GSM8K / f"{split}.jsonl", count, range(20, 120), "So it is this.\n#### ")
 
 
+def two_tasks(folder: Path) -> None:
+    """The rows of the tasks `sums` and `gsm8k`."""
+    questions(folder)
+    gsm8k(folder)
+
+
 def real_gsm8k(source: Path, folder: Path) -> None:
     """The files of the repository openai/grade-school-math, from the directory `source`."""
     (folder / GSM8K).mkdir(parents=True)

@@ -393,6 +393,15 @@ JOBS = {
         sources={"demos": "data/rows.jsonl"},
         gpus=8,
     ),
+    "plain-teachers": plain(
+        ALGORITHMS / "multi_distill.rlhf",
+        {"base": "Qwen3-8B", "teacher_at": "Qwen3-32B", "expert_at": "Qwen3-32B"},
+        "Qwen3-8B, the shipped multi_distill from two Qwen3-32B on two tasks, 32 × 4 responses of up to 2,048 tokens",
+        params={"task": "sums,gsm8k", "subject": "gsm8k", "batch": "32", "group": "4", "limit": "2048", "held": "none"},
+        data=data.two_tasks,
+        gpus=8,
+        mean_length=600,
+    ),
     # The mean lengths are 128, 8,000 and 5,000 tokens after truncation.
     "ppo-70b": large(
         PROGRAMS / "ppo.rlhf",
