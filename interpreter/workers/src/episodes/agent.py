@@ -8,9 +8,10 @@ import time
 from ..process.failures import InterfaceError, exit_cause, printed_cause, received_signals
 from ..process.protocol import Json
 from .adapters import Adapter
-from .agent_process import AgentProcess, client_variables, rewards
+from .agent_process import AgentProcess, rewards
 from .chat_api import ApiError, read_message, write_completion
 from .chat_server import ChatServer, Exchange
+from .client_variables import client_variables
 from .deliveries import Deliveries
 from .preload import Preloaded
 from .protocol import ChatRequest, Complete, EnvironmentWarning, Refuse, Reply, Request, Reset, Target
@@ -52,7 +53,8 @@ class AgentAdapter(Adapter):
         received_signals.clear()
 
         server = ChatServer()
-        variables = client_variables(server.url, server.key) | {"RLHF_SEED": str(request["seed"])}
+        variables = client_variables(server.url, server.key, self.target["secrets"])
+        variables["RLHF_SEED"] = str(request["seed"])
         sockets = [self.channel, server.socket]
         process = AgentProcess(self.target, self.preloaded, request["arguments"], variables, sockets)
         return AgentEpisode(self.target, server, process)

@@ -24,6 +24,8 @@ from ..process.hidden_variables import hidden_reads, take_hidden_reads
 from ..process.protocol import Failure, Json
 from ..process.seeding import isolate_package_imports, seed_generators
 from .adapters import awaited, is_metric, load, number
+from .agent_address import resolve_agent_address
+from .client_variables import client_variables
 from .preload import Preloaded, can_fork
 from .protocol import Target
 
@@ -32,21 +34,13 @@ MAX_RESULT_BYTES = 1 << 20
 NO_EPISODE_URL = "outside-an-episode://rlhf/v1"
 
 
-def client_variables(url: str, key: str) -> dict[str, str]:
-    unproxied = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), "127.0.0.1"]))
-    # The Agents SDK would upload its traces to OpenAI, with the episode's key.
-    variables = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "NO_PROXY": unproxied, "no_proxy": unproxied}
-    # DSPy's disk cache would answer with old weights. mini-swe-agent stops at a model without a price.
-    variables |= {"DSPY_CACHEDIR": os.devnull, "MSWEA_COST_TRACKING": "ignore_errors"}
-    return variables | {"OPENAI_BASE_URL": url, "OPENAI_API_BASE": url, "OPENAI_API_KEY": key}
-
-
 def preload(target: Target) -> Preloaded | None:
     """Imports an agent's function before any episode, and checks that it takes the program's arguments."""
+    resolve_agent_address()
     if target["command"]:
         return None
 
-    os.environ.update(client_variables(NO_EPISODE_URL, "none"))
+    os.environ.update(client_variables(NO_EPISODE_URL, "none", target["secrets"]))
     function = load(target)
     try:
         signature = inspect.signature(function)

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 
 from ..process.failures import EXHAUSTED
 from ..process.protocol import Json
+from .agent_address import listen
 from .chat_api import ApiError, chunks, parse_json, read_request
 from .protocol import ChatRequest
 from .responses_api import ResponseStore, events
@@ -23,11 +24,11 @@ READ_TIMEOUT = 10
 
 
 class ChatServer:
-    """A loopback port and its key."""
+    """A port and its key."""
 
     def __init__(self) -> None:
-        self.socket = socket.create_server(("127.0.0.1", 0), backlog=1024)
-        self.url = f"http://127.0.0.1:{self.socket.getsockname()[1]}/v1"
+        self.socket = listen(backlog=1024)
+        self.url = "http://{}:{}/v1".format(*self.socket.getsockname())
         self.key = "sk-" + secrets.token_hex(24)
         # Clients open connections before they need them, so one is read only when it has data.
         self.waiting = selectors.PollSelector()
