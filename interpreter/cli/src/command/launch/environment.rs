@@ -7,8 +7,8 @@ use rlhf_lang::graph::Graph;
 
 use crate::args::Run;
 
-/// Prefixes of the variables that the kernels, NCCL, gloo, libtorch, the hub and trackers read.
-const PREFIXES: [&str; 21] = [
+/// Prefixes of the variables that the kernels, agents' servers, NCCL, gloo, libtorch, the hub and trackers read.
+const PREFIXES: [&str; 22] = [
     "RLHF_DEVICE",
     "RLHF_TORCH_INDEX",
     "RLHF_SERVERS",
@@ -17,6 +17,7 @@ const PREFIXES: [&str; 21] = [
     "RLHF_ALL_REDUCE",
     "RLHF_OVERLAP",
     "RLHF_HEARTBEAT_TIMEOUT",
+    "RLHF_AGENT_ADDRESS",
     "NCCL_",
     "GLOO_",
     "FI_",
