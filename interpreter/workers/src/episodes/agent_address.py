@@ -14,7 +14,6 @@ LOOPBACK = "127.0.0.1"
 # The ioctl that reads an interface's address. It takes a `struct ifreq`, and fills in the bytes 20 to 23.
 SIOCGIFADDR = 0xC0206921 if sys.platform == "darwin" else 0x8915
 IFREQ = "16s24x"
-CONNECT_SECONDS = 5
 
 
 def resolve_agent_address() -> None:
@@ -51,12 +50,13 @@ def own_address(name: str) -> str:
     else:
         address = host_address(name)
 
-    if ipaddress.ip_address(address).is_unspecified:
+    if ipaddress.ip_address(address).is_unspecified or ipaddress.ip_address(address).is_multicast:
         raise ValueError("is no address that an agent could connect to")
     try:
-        # A broadcast address can be bound too, so only a connection shows that the address works.
-        with socket.create_server((address, 0)) as server:
-            socket.create_connection(server.getsockname(), CONNECT_SECONDS).close()
+        # A broadcast address can be bound too, but not connected to. Neither call sends a packet.
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+            probe.connect(probe.getsockname())
     except OSError as error:
         if error.errno in EXHAUSTED:
             raise
@@ -93,4 +93,6 @@ def interface_address(name: str) -> str | None:
 
 
 def describe_interfaces() -> str:
-    return ", ".join(f"{name} ({address})" for name in interfaces() if (address := interface_address(name))) or "unknown"
+    return (
+        ", ".join(f"{name} ({address})" for name in interfaces() if (address := interface_address(name))) or "unknown"
+    )
