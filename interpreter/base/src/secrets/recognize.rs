@@ -33,6 +33,9 @@ const QUALIFIERS: &str = "ANSWER PROMPT QUESTION RESPONSE INPUT OUTPUT TEXT LABE
 /// Values that stand for no secret.
 const PLACEHOLDERS: [&str; 9] = ["none", "null", "empty", "true", "false", "dummy", "unused", "password", "postgres"];
 
+/// The beginning of the key of an agent's episode, which `episode_keys.py` makes. Hexadecimal digits follow.
+const EPISODE_KEY_PREFIX: &str = "sk-rlhf-";
+
 /// The length from which a text is unlikely to occur by chance.
 pub(super) const MIN_KEY_BYTES: usize = 8;
 
@@ -119,8 +122,8 @@ pub(super) fn looks_like_a_key(value: &str) -> bool {
         && !value.chars().all(|c| c.is_ascii_lowercase() || "_.".contains(c))
 }
 
-/// The byte ranges of the secrets in a text, in no particular order: credentials in URLs, and values that follow a name
-/// such as `api_key`.
+/// The byte ranges of the secrets in a text, in no particular order: credentials in URLs, values that follow a name
+/// such as `api_key`, and the keys of agents' episodes.
 pub(super) fn find(text: &str) -> Vec<Range<usize>> {
     let credentials = urls(text).filter_map(|url| {
         let credential = url_credential(&text[url.clone()])?;
@@ -135,7 +138,12 @@ pub(super) fn find(text: &str) -> Vec<Range<usize>> {
         Some(separator + value.start..separator + value.end)
     });
 
-    credentials.chain(named_values).filter(|range| !range.is_empty()).collect()
+    let episode_keys = text.match_indices(EPISODE_KEY_PREFIX).filter_map(|(start, prefix)| {
+        let digits = text[start + prefix.len()..].bytes().take_while(u8::is_ascii_hexdigit).count();
+        (digits >= MIN_KEY_BYTES).then_some(start..start + prefix.len() + digits)
+    });
+
+    credentials.chain(named_values).chain(episode_keys).filter(|range| !range.is_empty()).collect()
 }
 
 /// The byte range of the credential in a URL, given without its scheme. In `user:password@host` it is the password. If
