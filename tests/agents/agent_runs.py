@@ -210,6 +210,28 @@ def sdk():
     assert found == found[:1] * 4
 
 
+def messages():
+    """Anthropic's client, with and without streaming, trains as OpenAI's does."""
+    found = []
+    # Sums that are weighted by position tell whether the same tokens are trained.
+    logs = "log tokens: sum(len(play, T)), weighted: sum(play.logp * index(T))"
+    for client in ("openai", "whole", "streamed"):
+        agent = f'"anthropic_client.py:count", args: {{ client: "{client}" }}'
+        run = start(f"messages-{client}", **TOOLS | {"iterations": 2}, agent=agent, after=logs).wait()
+        curves = {name: run.curve(name) for name in ("policy.loss", "policy.grad_norm", "tokens", "weighted")}
+        chats = [[sample["prompt"], sample["messages"]] for sample in run.lines("samples")]
+        assert min(curves["policy.grad_norm"]) > 0 and max(run.curve("turns")) > 1 and run.curve("threads") == [1, 1]
+        found.append((curves, chats, outcome(run)))
+    assert found == found[:1] * 3, [curves for curves, *_ in found]
+    return str(found[0][0])
+
+
+def messages_protocol():
+    from messages_runs import play_protocol
+
+    play_protocol(start)
+
+
 def verifiers():
     uses_tools(start("rubric", **TOOLS, agent='"rubrics.py:run", args: { name: "tools" }'))
 
@@ -286,6 +308,8 @@ SCENARIOS = [
     failures,
     limits,
     sdk,
+    messages,
+    messages_protocol,
     verifiers,
     cards,
     learning,

@@ -36,25 +36,33 @@ if os.fork.__name__ == "fork":
     limit_processes()
 
 
-def ask(messages):
-    body = json.dumps({"model": "policy", "messages": messages, "max_tokens": 3}).encode()
+def post(path, body):
     key = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
     deadline = time.monotonic() + TOTAL_TIMEOUT_SECONDS
     with urllib.request.urlopen(
-        urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key),
+        urllib.request.Request(os.environ["OPENAI_BASE_URL"] + path, json.dumps(body).encode(), key),
         timeout=READ_TIMEOUT_SECONDS,
     ) as reply:
         while (part := reply.read1()).isspace():
             if time.monotonic() > deadline:
                 raise TimeoutError
-        return json.loads(part + reply.read())["choices"][0]["message"]
+        return json.loads(part + reply.read())
+
+
+def ask(messages, speaks_anthropic):
+    body = {"model": "policy", "messages": messages, "max_tokens": 3}
+    if speaks_anthropic:
+        text = "".join(block.get("text", "") for block in post("/messages", body)["content"])
+    else:
+        text = post("/chat/completions", body)["choices"][0]["message"]["content"]
+    return {"role": "assistant", "content": text}
 
 
 def run(answer):
     messages = [{"role": "user", "content": answer}]
     try:
-        for _ in range(1 + int(answer) % 3):
-            said = ask(messages)
+        for turn in range(1 + int(answer) % 3):
+            said = ask(messages, speaks_anthropic=turn == 1)
             with tempfile.TemporaryDirectory(dir=".") as folder:
                 messages += [said, {"role": "user", "content": f"{folder[-4:]} {time.monotonic() % 1:.3f}"}]
     except OSError:

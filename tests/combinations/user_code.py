@@ -92,8 +92,36 @@ def make(name: str) -> WithHistory:
     return WithHistory({"Game": Game, "FailingGame": FailingGame}[name]())
 
 
+def say_as_anthropic(role: str, messages: list[dict[str, Any]]) -> str:
+    """Counts the tokens of OpenAI's messages through the Messages API, then asks it for an answer."""
+
+    def block(part: dict[str, Any]) -> dict[str, Any]:
+        if part["type"] == "text":
+            return part
+        media_type, data = part["image_url"]["url"].removeprefix("data:").split(";base64,")
+        return {"type": "image", "source": {"type": "base64", "media_type": media_type, "data": data}}
+
+    def blocks(message: dict[str, Any]) -> list[dict[str, Any]]:
+        parts = message["content"]
+        return [{"type": "text", "text": parts}] if isinstance(parts, str) else list(map(block, parts))
+
+    def post(path: str, **fields: Any) -> Any:
+        turns = [{"role": message["role"], "content": blocks(message)} for message in messages]
+        body = json.dumps({"model": role, "messages": turns} | fields).encode()
+        key = {"x-api-key": os.environ["ANTHROPIC_API_KEY"]}
+        with urllib.request.urlopen(
+            urllib.request.Request(os.environ["ANTHROPIC_BASE_URL"] + path, body, key)
+        ) as reply:
+            return json.load(reply)
+
+    counted = post("/v1/messages/count_tokens")
+    answer = post("/v1/messages", max_tokens=4)
+    assert counted["input_tokens"] == answer["usage"]["input_tokens"]
+    return "".join(part.get("text", "") for part in answer["content"])
+
+
 def agent(answer: str, fails: bool = False) -> dict[str, float]:
-    """Three threads: the first is continued after a sub-agent's, and the last is a summary."""
+    """Three threads: the first is continued after a sub-agent's, through Anthropic's API, and the last is a summary."""
 
     def say(role: str, history: list[dict[str, str]], text: str, **limits: Any) -> list[dict[str, str]]:
         messages = [*history, {"role": "user", "content": content(text)}]
@@ -110,7 +138,7 @@ def agent(answer: str, fails: bool = False) -> dict[str, float]:
     advice = say("adviser", [], "hint " + answer, max_tokens=2)[-1]["content"]
     if fails and "b" in advice:
         raise RuntimeError("it fails between requests")
-    summary = say("solver", first, "try " + advice)[-1]["content"]
+    summary = say_as_anthropic("solver", [*first, {"role": "user", "content": content("try " + advice)}])
     return {"solver": len(say("solver", [], "so " + summary)[-1]["content"]) / 4, "adviser": -0.1 * len(summary)}
 
 

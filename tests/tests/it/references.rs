@@ -86,6 +86,11 @@ fn chat_server_notices_a_client_that_left_during_its_answer() {
 }
 
 #[test]
+fn chat_server_refuses_bad_requests_and_serves_its_agent_meanwhile() {
+    assert_succeeds(python().args(["-B", "tests/agents/bad_requests.py"]));
+}
+
+#[test]
 fn slow_renormalized_sampling_trains_as_in_pytorch() {
     assert_runs_agree("truncation.py");
 }

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import socket
 import time
 
@@ -13,8 +14,9 @@ from .chat_api import ApiError, read_message, write_completion
 from .chat_server import ChatServer, Exchange
 from .client_variables import client_variables
 from .deliveries import Deliveries
+from .episode_keys import mask_keys
 from .preload import Preloaded
-from .protocol import ChatRequest, Complete, EnvironmentWarning, Refuse, Reply, Request, Reset, Target
+from .protocol import ChatRequest, Complete, Count, EnvironmentWarning, Refuse, Reply, Request, Reset, Target
 
 # Seconds between two checks whether the agent has exited.
 POLL_INTERVAL = 0.02
@@ -22,6 +24,8 @@ POLL_INTERVAL = 0.02
 MAX_FORWARDED_REFUSALS = 32
 # Consecutive refusals after which the agent has failed.
 MAX_REFUSALS = 2000
+# Token counts between two turns after which further ones are refused. No other limit would end a loop of them.
+MAX_COUNTS = 256
 
 
 class AgentAdapter(Adapter):
@@ -38,13 +42,16 @@ class AgentAdapter(Adapter):
         """Starts the agent or answers its pending request, then waits for its next one."""
         if request["do"] == "reset":
             self.episode = self.start_episode(request)
-        elif self.episode and (request["do"] == "complete" or request["do"] == "refuse"):
+        elif self.episode and (request["do"] == "complete" or request["do"] == "count" or request["do"] == "refuse"):
+            self.episode.deliveries.stop_waiting()
             self.episode.reply(request)
         else:
             raise AssertionError(f"an agent cannot answer `{request['do']}` now")
 
         reply = self.episode.next_request()
-        if "request" not in reply:
+        if "request" in reply:
+            self.episode.deliveries.start_waiting()
+        else:
             reply["warnings"] = self.episode.warnings()
         return reply
 
@@ -61,8 +68,8 @@ class AgentAdapter(Adapter):
 
     def hold(self) -> None:
         """Keeps the client waiting, once the rank has accepted its request."""
-        if self.episode and self.episode.pending:
-            self.episode.deliveries.hold(self.episode.pending)
+        if self.episode:
+            self.episode.deliveries.held = self.episode.pending
 
     def close(self) -> None:
         if self.episode:
@@ -82,9 +89,10 @@ class AgentEpisode:
         self.turns: dict[bytes, list[int]] = {}
         # The thoughts in each turn's request and answer.
         self.thoughts: list[dict[int, int]] = []
-        self.deliveries = Deliveries()
-        # The rank's refusals since the last turn.
-        self.refusals: list[Refuse] = []
+        self.deliveries = Deliveries(server)
+        # The refusals and the number of token counts since the last turn.
+        self.refusals: list[ApiError] = []
+        self.counts = 0
         self.late_imports: list[str] = []
 
     def warnings(self) -> list[EnvironmentWarning]:
@@ -99,18 +107,16 @@ class AgentEpisode:
             warnings.append({"code": "D312", "message": message, "help": advice})
         return warnings
 
-    def reply(self, answer: Complete | Refuse) -> None:
-        """Passes the rank's completion or refusal to the agent."""
+    def reply(self, answer: Complete | Count | Refuse) -> None:
+        """Passes the rank's answer to the agent."""
         if not (exchange := self.pending):
             raise InterfaceError("it ended early when its episode was replayed")
 
         if answer["do"] == "refuse":
-            self.refusals.append(answer)
-            if exchange.client_state() == "open":
-                exchange.refuse(ApiError(answer["message"], "messages", answer["code"]))
-                exchange.close()
-            else:
-                self.deliveries.send(exchange, None)
+            self.refuse(exchange, ApiError(answer["message"], "messages", answer["code"]))
+        elif answer["do"] == "count":
+            self.counts += 1
+            self.deliveries.send(exchange, {"prompt_tokens": answer["prompt_tokens"]})
         else:
             completion = write_completion(exchange.body, exchange.chat, answer, len(self.roles))
             assistant_message = read_message(completion["choices"][0]["message"], "message", {})
@@ -122,8 +128,17 @@ class AgentEpisode:
             self.thoughts.append(thought_hashes(messages))
             self.roles.append(exchange.chat["role"])
             self.refusals.clear()
+            self.counts = 0
             self.deliveries.send(exchange, completion)
         self.pending = None
+
+    def refuse(self, exchange: Exchange, error: ApiError) -> None:
+        self.refusals.append(error)
+        if exchange.client_state() == "open":
+            exchange.refuse(error)
+            exchange.close()
+        else:
+            self.deliveries.send(exchange, None)
 
     def next_request(self) -> Reply:
         """Waits until the agent asks for a completion, or ends."""
@@ -142,8 +157,11 @@ class AgentEpisode:
             elif self.deliveries.answer_retry(exchange) or not self.process:
                 continue
             elif len(self.refusals) >= MAX_FORWARDED_REFUSALS:
-                self.pending = exchange
-                self.reply(self.refusals[-1])
+                self.refuse(exchange, self.refusals[-1])
+            elif exchange.chat["counts_tokens"] and self.counts >= MAX_COUNTS:
+                message = f"The episode has counted tokens {MAX_COUNTS} times without a turn."
+                self.server.rejection = self.server.rejection or message
+                self.refuse(exchange, ApiError(message, "messages", "invalid_prompt"))
             else:
                 self.pending = exchange
                 return {"request": exchange.chat if exchange.chat["prompt_end"] else self.continuation(exchange.chat)}
@@ -156,8 +174,9 @@ class AgentEpisode:
                 "undelivered",
             )
         if not result:
-            return failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
-        return self.outcome(*result)
+            return failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1].message}")
+        code, line, errors = result
+        return self.outcome(code, mask_keys(line), mask_keys(errors))
 
     def continuation(self, chat: ChatRequest) -> ChatRequest:
         """A request without the longest prefix that an earlier turn has made."""
@@ -175,10 +194,11 @@ class AgentEpisode:
     def outcome(self, code: int, line: str, errors: str) -> Reply:
         """The end of an episode, from the agent's exit code, its last line of output, and its stderr."""
         raised = json.loads(line) if code == 1 and line.endswith("}") and not self.target["command"] else None
-        has_met_limit = self.refusals and self.refusals[-1]["code"] != "invalid_prompt"
+        has_met_limit = self.refusals and self.refusals[-1].code != "invalid_prompt"
         # Some frameworks raise an error of their own, with the server's message.
-        quotes_limit = has_met_limit and raised and self.refusals[-1]["message"] in raised["what"]
-        if quotes_limit or has_met_limit and (raised["is_refusal"] if raised else code > 0):
+        quotes_limit = has_met_limit and raised and self.refusals[-1].message in raised["what"]
+        gave_up = raised["is_refusal"] if raised else code > 0 and code != os.EX_TEMPFAIL
+        if quotes_limit or has_met_limit and gave_up:
             return {"done": True, "truncated": True}
 
         if raised:

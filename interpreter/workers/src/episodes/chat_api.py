@@ -1,11 +1,14 @@
-"""The JSON of OpenAI's chat completions API: requests are validated and normalised, and answers are written."""
+"""The JSON of OpenAI's chat completions API: requests are validated and normalised, and answers are written.
+
+This is also the core of the other APIs, which translate from and to it.
+"""
 
 import contextlib
 import itertools
 import json
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ..process.images import image_text
@@ -22,8 +25,47 @@ class ApiError(Exception):
     """An error response."""
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:
+        self.message = message
+        self.param = param
+        self.code = code
         self.status = status
-        self.body = {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}}
+
+
+class Api:
+    """The chat completions API. A subclass overrides what differs in another API; `body` is always a request as it was sent."""
+
+    # The variable in which the API's clients find their key.
+    key_variable = "OPENAI_API_KEY"
+
+    def chat_body(self, body: Any) -> Any:
+        """The body of the chat completion that a request stands for."""
+        return body
+
+    def chat_request(self, body: Json, chat_body: Json) -> ChatRequest:
+        return read_request(chat_body)
+
+    def response(self, body: Json, completion: Json) -> Json:
+        return completion
+
+    def stream(self, body: Json, response: Json) -> str:
+        """A response as server-sent events."""
+        parts = [*map(json.dumps, chunks(response, body.get("stream_options") or {})), "[DONE]"]
+        return "".join(f"data: {part}\n\n" for part in parts)
+
+    def error_body(self, error: ApiError) -> Json:
+        fields = {"message": error.message, "type": "invalid_request_error", "param": error.param, "code": error.code}
+        return {"error": fields}
+
+    def model(self, name: str) -> Json:
+        return {"id": name, "object": "model", "created": 0, "owned_by": "rlhf"}
+
+    def model_list(self, name: str) -> Json:
+        return {"object": "list", "data": [self.model(name)]}
+
+
+def named_events(events: Iterable[Json]) -> str:
+    """Server-sent events, each named by its type."""
+    return "".join(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in events)
 
 
 def parse_json(text: bytes | str) -> Any:
@@ -83,12 +125,7 @@ def read_request(body: Any) -> ChatRequest:
     )
 
     stop = field(body, "stop", str | list, [])
-    stop = [stop] if isinstance(stop, str) else stop
-    require(
-        len(stop) <= MAX_STOPS and all(isinstance(s, str) and 0 < len(s) <= MAX_NAME for s in stop),
-        "stop",
-        "a few short strings",
-    )
+    stop = read_stops([stop] if isinstance(stop, str) else stop, "stop")
 
     for flag in ("stream", "parallel_tool_calls", "include_reasoning", "include_stop_str_in_output"):
         field(body, flag, bool, None)
@@ -112,7 +149,15 @@ def read_request(body: Any) -> ChatRequest:
         "stop": stop,
         "ignored": ignored_fields(body),
         "prompt_end": "continued" if field(body, "continue_final_message", bool, False) else closed,
+        "separates_thought": False,
+        "counts_tokens": False,
     }
+
+
+def read_stops(stops: list[Any], path: str) -> list[str]:
+    are_short = all(isinstance(stop, str) and 0 < len(stop) <= MAX_NAME for stop in stops)
+    require(len(stops) <= MAX_STOPS and are_short, path, "a few short strings")
+    return stops
 
 
 def read_message(message: Any, path: str, call_names: dict[str, str]) -> Json:
@@ -164,8 +209,8 @@ def write_completion(body: Json, request: ChatRequest, answer: Complete, turn: i
     """The response to a request and its body, from the rank's `Completion`."""
     text = answer["message"]["content"]
     keeps_stop = bool(body.get("include_stop_str_in_output"))
-    ends = [text.index(stop) + (len(stop) if keeps_stop else 0) for stop in request["stop"] if stop in text]
-    text = text[: min(ends, default=None)]
+    ends = {stop: text.index(stop) + (len(stop) if keeps_stop else 0) for stop in request["stop"] if stop in text}
+    text = text[: min(ends.values(), default=None)]
 
     message = {"role": "assistant", "content": text, "refusal": None}
     reason = "stop" if answer["finished"] else "length"
@@ -184,13 +229,18 @@ def write_completion(body: Json, request: ChatRequest, answer: Complete, turn: i
         message["content"] = text or None
         reason = "tool_calls"
 
+    choice = {"index": 0, "message": message, "logprobs": None, "finish_reason": reason}
+    if ends:
+        # The string that has ended the answer, under vLLM's name.
+        choice["stop_reason"] = min(ends, key=ends.__getitem__)
+
     usage = {"prompt_tokens": answer["prompt_tokens"], "completion_tokens": answer["completion_tokens"]}
     return {
         "id": f"chatcmpl-{turn}",
         "object": "chat.completion",
         "created": int(time.time()),
         "model": request["role"],
-        "choices": [{"index": 0, "message": message, "logprobs": None, "finish_reason": reason}],
+        "choices": [choice],
         "usage": usage | {"total_tokens": sum(usage.values())},
     }
 

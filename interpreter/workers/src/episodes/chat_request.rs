@@ -23,6 +23,12 @@ pub struct ChatRequest {
     pub ignored: Map<String, Json>,
     /// Present if its prompt does not open a new turn.
     pub prompt_end: Option<PromptEnd>,
+    /// Whether it asks for the model's thought apart from the answer.
+    #[serde(default)]
+    pub separates_thought: bool,
+    /// Whether it asks only for the number of its prompt's tokens, which takes no turn.
+    #[serde(default)]
+    pub counts_tokens: bool,
 }
 
 /// The end of a prompt without the generation prompt.

@@ -1,103 +1,136 @@
-"""The HTTP server of one episode. It has no threads: further requests wait in the socket's backlog while one is answered."""
+"""The API server of one episode. It has no threads: further requests wait while one is answered.
+
+Each API is a translation from and to OpenAI's chat completions, so the requests of all APIs share their threads.
+"""
 
 import contextlib
 import json
 import math
 import secrets
-import selectors
 import socket
 import struct
-from http.server import BaseHTTPRequestHandler
+import time
 from typing import Literal
 from urllib.parse import unquote
 
-from ..process.failures import EXHAUSTED
 from ..process.protocol import Json
-from .agent_address import listen
-from .chat_api import ApiError, chunks, parse_json, read_request
+from .chat_api import Api, ApiError, parse_json
+from .episode_keys import mask_keys, new_key
+from .http_listener import STALL_SECONDS, HttpListener, HttpRequest, response_head
+from .messages_api import THREAD_UNSUPPORTED, MessagesApi, TokenCountApi
 from .protocol import ChatRequest
-from .responses_api import ResponseStore, events
+from .responses_api import ResponsesApi
 
-MAX_BODY_BYTES = 16 << 20
-# Seconds for which a client may stall within a request.
-READ_TIMEOUT = 10
+# The longest time that one call of `receive` takes while data keeps coming.
+RECEIVE_SECONDS = 0.02
 
 
 class ChatServer:
     """A port and its key."""
 
     def __init__(self) -> None:
-        self.socket = listen(backlog=1024)
+        self.listener = HttpListener(self.check_key, self.error_body)
+        self.socket = self.listener.socket
         self.url = "http://{}:{}/v1".format(*self.socket.getsockname())
-        self.key = "sk-" + secrets.token_hex(24)
-        # Clients open connections before they need them, so one is read only when it has data.
-        self.waiting = selectors.PollSelector()
-        self.waiting.register(self.socket, selectors.EVENT_READ, self.socket)
-        self.responses = ResponseStore()
+        self.key = new_key()
+        self.apis: dict[str, Api] = {
+            "v1/chat/completions": Api(),
+            "v1/responses": ResponsesApi(),
+            "v1/messages": MessagesApi(),
+            "v1/messages/count_tokens": TokenCountApi(),
+        }
         # The reason for which the first malformed or unsupported request was refused.
         self.rejection = ""
 
     def close(self) -> None:
-        for key in list(self.waiting.get_map().values()):
-            self.waiting.unregister(key.fd).data.close()
+        self.listener.close()
+
+    def receive(self) -> None:
+        """Reads what has arrived. Requests without the key, and those that are no valid HTTP, get their error here."""
+        end = time.monotonic() + RECEIVE_SECONDS
+        while self.listener.poll(0) and time.monotonic() < end:
+            pass
 
     def has_requests(self) -> bool:
-        return bool(self.waiting.select(0))
+        self.listener.poll(0)
+        return bool(self.listener.complete)
 
     def accept(self, seconds: float) -> "Exchange | None":
-        """The next request, if it comes in time and asks for a completion. Any other is answered here."""
-        ready = [key.data for key, _ in self.waiting.select(seconds)]
-        try:
-            if ready == [self.socket]:
-                connection = self.socket.accept()[0]
-                self.waiting.register(connection, selectors.EVENT_READ, connection)
-            if not (connections := [peer for peer in ready if peer is not self.socket]):
-                return None
-            exchange = Exchange(self.waiting.unregister(connections[0]).data, self)
-        except OSError as error:
-            if error.errno in EXHAUSTED:
-                raise
+        """The next request, if it comes in time and is one for the rank. Any other is answered here."""
+        if not self.listener.complete:
+            self.listener.poll(seconds)
+        if not self.listener.complete:
             return None
 
-        if exchange.wants_completion:
-            return exchange
+        request = self.listener.complete.popleft()
+        exchange = Exchange(request.connection, self.api_of(request))
+        try:
+            if request.method == "POST" and "/".join(request.path) in self.apis:
+                exchange.read(request.body)
+                return exchange
+            exchange.respond(200, json.dumps(self.describe_models(request)))
+        except ApiError as error:
+            exchange.respond(error.status, json.dumps(self.error_body(request, error)))
         exchange.close()
         return None
 
+    def describe_models(self, request: HttpRequest) -> Json:
+        match request.method, request.path:
+            case "GET", ["v1", "models"]:
+                return self.api_of(request).model_list("policy")
+            case "GET", ["v1", "models", *name]:
+                return self.api_of(request).model(unquote("/".join(name)))
+        served = ", ".join(f"POST /{path}" for path in self.apis)
+        raise ApiError(f"Only {served} and GET /v1/models are served.", code="unknown_url", status=404)
 
-class Exchange(BaseHTTPRequestHandler):
+    def api_of(self, request: HttpRequest) -> Api:
+        """The API of a request's path. For other paths, a header tells Anthropic's clients from OpenAI's."""
+        default = "v1/messages" if "anthropic-version" in request.headers else "v1/chat/completions"
+        return self.apis.get("/".join(request.path), self.apis[default])
+
+    def check_key(self, request: HttpRequest) -> None:
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        keys = [token if scheme.lower() == "bearer" else "", request.headers.get("x-api-key", "")]
+        if not any(secrets.compare_digest(key.strip().encode(), self.key.encode()) for key in keys):
+            message = f"Incorrect API key: each episode has its own, in {self.api_of(request).key_variable}."
+            raise ApiError(message, code="invalid_api_key", status=401)
+
+    def error_body(self, request: HttpRequest, error: ApiError) -> Json:
+        """Also records the error, since the agent may hide it."""
+        if request.method == "POST" and error.code != THREAD_UNSUPPORTED:
+            self.rejection = self.rejection or error.message
+        return self.api_of(request).error_body(error)
+
+
+class Exchange:
     """A request whose response may come later."""
 
-    protocol_version = "HTTP/1.1"
-    timeout = READ_TIMEOUT
-    # Set if `wants_completion`.
+    # Set by `read`.
     chat: ChatRequest
 
-    def __init__(self, connection: socket.socket, owner: ChatServer) -> None:
-        self.request = connection
-        self.owner = owner
-        # The body in the form of chat completions, and the original if it came through the Responses API.
+    def __init__(self, connection: socket.socket, api: Api) -> None:
+        self.connection = connection
+        self.connection.settimeout(STALL_SECONDS)
+        self.api = api
+        # The body as it was sent, and in the form of chat completions.
+        self.original_body: Json = {}
         self.body: Json = {}
-        self.responses_body: Json = {}
         self.has_headers = False
         self.is_reset = False
-        self.wants_completion = False
 
-        self.setup()
-        self.handle_one_request()
+    def read(self, body: bytearray) -> None:
+        """Validates the body. Keys are masked in it, so they reach neither the model nor anything that the run saves."""
+        try:
+            self.original_body = parse_json(mask_keys(body.decode("utf-8-sig")))
+        except ValueError as error:
+            raise ApiError(f"The body is not valid JSON: {error}.") from None
+        self.body = self.api.chat_body(self.original_body)
+        self.chat = self.api.chat_request(self.original_body, self.body)
 
     def complete(self, completion: Json) -> None:
-        if self.responses_body:
-            completion = self.owner.responses.response(self.responses_body, completion)
-        if not self.body.get("stream"):
-            text = json.dumps(completion)
-        elif self.responses_body:
-            text = "".join(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in events(completion))
-        else:
-            parts = [*map(json.dumps, chunks(completion, self.body.get("stream_options") or {})), "[DONE]"]
-            text = "".join(f"data: {part}\n\n" for part in parts)
-
-        self.respond(200, text)
+        response = self.api.response(self.original_body, completion)
+        is_stream = self.body.get("stream")
+        self.respond(200, self.api.stream(self.original_body, response) if is_stream else json.dumps(response))
         with contextlib.suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
 
@@ -106,11 +139,11 @@ class Exchange(BaseHTTPRequestHandler):
         if self.client_state() != "open":
             return
         with contextlib.suppress(OSError):
-            self.send_headers(200, {})
-            self.wfile.write(b":\n" if self.body.get("stream") else b" ")
+            self.send_headers(200, None)
+            self.connection.sendall(b":\n" if self.body.get("stream") else b" ")
 
     def refuse(self, error: ApiError) -> None:
-        self.respond(error.status, json.dumps(error.body))
+        self.respond(error.status, json.dumps(self.api.error_body(error)))
 
     def seconds_waited(self) -> float:
         """The time from a request until its client closed the connection, if Linux tells it."""
@@ -134,96 +167,21 @@ class Exchange(BaseHTTPRequestHandler):
         except OSError as error:
             return "open" if isinstance(error, BlockingIOError) else "reset"
         finally:
-            self.connection.settimeout(READ_TIMEOUT)
+            self.connection.settimeout(STALL_SECONDS)
 
     def close(self) -> None:
-        self.finish()
         self.connection.close()
-
-    def do_POST(self) -> None:
-        try:
-            self.route(self.read_body())
-        except ApiError as error:
-            if self.command == "POST":
-                self.owner.rejection = self.owner.rejection or error.body["error"]["message"] or ""
-            self.refuse(error)
-
-    do_GET = do_POST
-
-    def route(self, body: bytes) -> None:
-        if not secrets.compare_digest(
-            self.headers.get("Authorization", "").encode(), f"Bearer {self.owner.key}".encode()
-        ):
-            raise ApiError(
-                "Incorrect API key: each episode has its own, in OPENAI_API_KEY.", code="invalid_api_key", status=401
-            )
-
-        model = {"id": "policy", "object": "model", "created": 0, "owned_by": "rlhf"}
-        match self.command, [part for part in self.path.partition("?")[0].split("/") if part]:
-            case "POST", ["v1", "chat", "completions" as api] | ["v1", "responses" as api]:
-                try:
-                    self.body = parse_json(body)
-                except ValueError as error:
-                    raise ApiError(f"The body is not valid JSON: {error}.") from None
-                if api == "responses":
-                    self.responses_body = self.body
-                    self.body = self.owner.responses.chat_body(self.body)
-                self.chat = read_request(self.body)
-                self.wants_completion = True
-            case "GET", ["v1", "models"]:
-                self.respond(200, json.dumps({"object": "list", "data": [model]}))
-            case "GET", ["v1", "models", *name]:
-                self.respond(200, json.dumps(model | {"id": unquote("/".join(name))}))
-            case _:
-                raise ApiError(
-                    "Only POST /v1/chat/completions, POST /v1/responses and GET /v1/models are served.",
-                    code="unknown_url",
-                    status=404,
-                )
-
-    def read_body(self) -> bytes:
-        """Reads all of the body, even one that is too large: a client that cannot finish sending sees no response."""
-        body = bytearray()
-        is_chunked = "chunked" in self.headers.get("Transfer-Encoding", "").lower()
-        try:
-            while remaining := self.read_chunk_size() if is_chunked else int(self.headers.get("Content-Length", 0)):
-                while remaining > 0 and (part := self.rfile.read(min(remaining, 1 << 20))):
-                    remaining -= len(part)
-                    body += part if len(body) <= MAX_BODY_BYTES else b""
-                if not is_chunked:
-                    break
-                self.rfile.readline(len(b"\r\n"))
-        except ValueError:
-            raise ApiError("The length of the body is not a number.") from None
-
-        if is_chunked:
-            self.rfile.readline(len(b"\r\n"))
-        if len(body) > MAX_BODY_BYTES:
-            raise ApiError(f"The body exceeds {MAX_BODY_BYTES >> 20} MiB.", code="request_too_large", status=413)
-        return bytes(body)
-
-    def read_chunk_size(self) -> int:
-        return int(self.rfile.readline(80).split(b";")[0], 16)
 
     def respond(self, status: int, text: str) -> None:
         try:
-            self.send_headers(status, {"Content-Length": str(len(text))})
-            self.wfile.write(text.encode())
+            self.send_headers(status, len(text))
+            self.connection.sendall(text.encode())
         except OSError:
             # A failed write clears the socket's error, by which `client_state` would know.
             self.is_reset = True
 
-    def send_headers(self, status: int, headers: dict[str, str]) -> None:
+    def send_headers(self, status: int, length: int | None) -> None:
         if not self.has_headers:
             self.has_headers = True
             kind = "text/event-stream" if status == 200 and self.body.get("stream") else "application/json"
-            self.send_response(status)
-            for name, value in (headers | {"Content-Type": kind, "Connection": "close"}).items():
-                self.send_header(name, value)
-            self.end_headers()
-
-    def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
-        self.refuse(ApiError(message or "Malformed HTTP request.", status=code if code < 500 else 400))
-
-    def log_message(self, *_: object) -> None:
-        pass
+            self.connection.sendall(response_head(status, kind, length))

@@ -5,7 +5,7 @@ import time
 from dataclasses import dataclass
 
 from ..process.protocol import Json
-from .chat_server import Exchange
+from .chat_server import ChatServer, Exchange
 
 KEEP_ALIVE_SECONDS = 0.25
 # A client that hangs up within this time, or on an answer that came within it, has cancelled its request
@@ -22,20 +22,38 @@ class Delivery:
 
 
 class Deliveries:
-    def __init__(self) -> None:
+    def __init__(self, server: ChatServer) -> None:
+        self.server = server
+        # Whether this process waits for the rank, and the request that the rank has accepted meanwhile.
+        self.is_waiting = False
+        self.held: Exchange | None = None
         # Answers whose connections are still open, and those that were not read.
         self.sent: list[Delivery] = []
         self.missed: list[Delivery] = []
         # The last time at which no request was waiting.
         self.idle_at = time.monotonic()
 
-    def hold(self, exchange: Exchange) -> None:
-        """Keeps a client waiting while this process waits for the rank."""
-        signal.signal(signal.SIGALRM, lambda *_: exchange.keep_waiting())
-        signal.setitimer(signal.ITIMER_REAL, KEEP_ALIVE_SECONDS, KEEP_ALIVE_SECONDS)
+    def start_waiting(self) -> None:
+        """Lets a timer attend to the clients while this process waits for the rank."""
+        self.is_waiting = True
+        signal.signal(signal.SIGALRM, lambda *_: self.attend())
+        signal.setitimer(signal.ITIMER_REAL, KEEP_ALIVE_SECONDS)
+
+    def stop_waiting(self) -> None:
+        self.is_waiting = False
+        self.held = None
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+    def attend(self) -> None:
+        """Keeps the held client waiting, and refuses bad requests. The timer restarts last, so no call interrupts another."""
+        if not self.is_waiting:
+            return
+        if self.held:
+            self.held.keep_waiting()
+        self.server.receive()
+        signal.setitimer(signal.ITIMER_REAL, KEEP_ALIVE_SECONDS)
 
     def send(self, exchange: Exchange, completion: Json | None) -> None:
-        signal.setitimer(signal.ITIMER_REAL, 0)
         if completion and exchange.client_state() == "open":
             exchange.complete(completion)
             self.sent.append(Delivery(exchange, completion, self.is_late()))
@@ -76,6 +94,6 @@ class Deliveries:
                     self.missed.append(delivery)
 
     def close(self) -> None:
-        signal.setitimer(signal.ITIMER_REAL, 0)
+        self.stop_waiting()
         while self.sent:
             self.sent.pop().exchange.close()

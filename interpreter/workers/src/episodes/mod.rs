@@ -53,6 +53,8 @@ pub enum Request {
     Reward,
     /// The answer to an agent's request.
     Complete(Completion),
+    /// The answer to an agent's request that only counts tokens.
+    Count { prompt_tokens: usize },
     /// The error with which an agent's request is answered.
     Refuse { code: Refusal, message: String },
     /// As `Reward`, with the arguments of reward functions over `environments`.

@@ -8,15 +8,17 @@ from collections import Counter
 
 from ..process.import_log import is_installed
 
-# The modules that `openai` imports only at its first request. Its releases differ in which of them they use.
-OPENAI_MODULES = (
-    "openai.resources.chat.chat",
-    "openai.resources.chat.completions.completions",
-    "openai.resources.responses.responses",
-    "encodings.idna",
-    "httpcore",
-    "httpcore2",
-)
+HTTP_MODULES = ("encodings.idna", "httpcore", "httpcore2")
+# The modules that each client imports only at its first request. Its releases differ in which of them they use.
+LAZY_MODULES = {
+    "openai": (
+        "openai.resources.chat.chat",
+        "openai.resources.chat.completions.completions",
+        "openai.resources.responses.responses",
+        *HTTP_MODULES,
+    ),
+    "anthropic": ("anthropic.resources.messages", *HTTP_MODULES),
+}
 # The number of modules from which an episode's own imports deserve a warning.
 MANY_MODULES = 300
 
@@ -28,8 +30,8 @@ class Preloaded:
         """Imports the `modules` of `preload:`."""
         for name in modules:
             importlib.import_module(name)
-        if "openai" in sys.modules:
-            for name in OPENAI_MODULES:
+        for client, lazy_modules in LAZY_MODULES.items():
+            for name in lazy_modules if client in sys.modules else ():
                 with contextlib.suppress(ImportError):
                     importlib.import_module(name)
 

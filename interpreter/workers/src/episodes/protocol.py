@@ -92,6 +92,11 @@ class Complete(Envelope):
     completion_tokens: int
 
 
+class Count(Envelope):
+    do: Literal["count"]
+    prompt_tokens: int
+
+
 class Refuse(Envelope):
     do: Literal["refuse"]
     code: str
@@ -99,7 +104,7 @@ class Refuse(Envelope):
 
 
 # The `Request` of `mod.rs`, and the requests that manage workers.
-Request = Reset | Turn | Reward | Score | Complete | Refuse | Describe | Notice
+Request = Reset | Turn | Reward | Score | Complete | Count | Refuse | Describe | Notice
 
 
 class ChatRequest(TypedDict):
@@ -114,6 +119,8 @@ class ChatRequest(TypedDict):
     stop: list[str]
     ignored: Json
     prompt_end: str | None
+    separates_thought: bool
+    counts_tokens: bool
 
 
 class EnvironmentWarning(TypedDict):

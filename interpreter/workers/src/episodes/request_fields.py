@@ -1,4 +1,4 @@
-"""Which fields of OpenAI's and vLLM's requests are followed or harmless. R410 warns of all others."""
+"""Which fields of OpenAI's, vLLM's and Anthropic's requests are followed or harmless. R410 warns of all others."""
 
 from ..process.protocol import Json
 
@@ -11,6 +11,7 @@ FOLLOWED = {
 HARMLESS = {
     "user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "prompt_cache_key", "prompt_cache_options",
     "prompt_cache_retention", "storage_routing", "priority", "request_id", "session_id", "cache_salt", "stream_interval",
+    "cache_control", "diagnostics", "inference_geo", "speed",
 }  # fmt: skip
 # The values that switch an unsupported field off, as null, `[]` and `{}` also do.
 NEUTRAL: Json = {

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..process.protocol import Json
-from .chat_api import ApiError, field, read_parts, require
+from .chat_api import Api, ApiError, field, named_events, read_parts, require
 
 # Fields that chat completions have under another name. All others keep theirs.
 RENAMED = {
@@ -20,8 +20,8 @@ ECHOED: Json = {"parallel_tool_calls": True, "tool_choice": "auto", "tools": [],
 )
 
 
-class ResponseStore:
-    """The responses of an episode, which later requests may refer to."""
+class ResponsesApi(Api):
+    """Keeps the responses of an episode, which later requests may refer to."""
 
     def __init__(self) -> None:
         # The input and output items of each response, and the output items, by their ids.
@@ -29,7 +29,6 @@ class ResponseStore:
         self.items: dict[str, Json] = {}
 
     def chat_body(self, body: Any) -> Json:
-        """The body of the chat completion that a request stands for."""
         messages = messages_of(self.inputs(body))
         require(messages, "input", "at least one message")
         for name in ("conversation", "prompt"):
@@ -91,6 +90,9 @@ class ResponseStore:
                 "total_tokens": completion["usage"]["total_tokens"],
             },
         }
+
+    def stream(self, body: Json, response: Json) -> str:
+        return named_events(events(response))
 
     def inputs(self, body: Any) -> list[Json]:
         """The items of a request, after those of the response that it continues."""

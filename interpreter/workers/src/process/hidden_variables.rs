@@ -28,8 +28,9 @@ pub(crate) fn in_command(command: &str, folder: &Path, reader: &Reward) -> Vec<S
     let words =
         scripts.iter().chain(&arguments).flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
 
-    // An agent does not miss `OPENAI_API_KEY`: rlhf sets that variable to a key for the agent's episode.
-    let is_replaced = |name: &String| reader.options.agent.is_some() && name == "OPENAI_API_KEY";
+    // An agent does not miss these variables: rlhf sets them to the key of the agent's episode.
+    let is_replaced =
+        |name: &str| reader.options.agent.is_some() && ["OPENAI_API_KEY", "ANTHROPIC_API_KEY"].contains(&name);
     let hidden = hidden_names(&reader.secrets).into_iter().filter_map(|name| name.into_string().ok());
     hidden.filter(|name| !is_replaced(name) && words.clone().any(|word| word == name)).collect()
 }

@@ -1,11 +1,14 @@
 //! Agents with a client of the standard library. `tests/agents` has those with real packages.
 
+mod exposure;
+mod messages;
 mod requests;
 mod troubles;
 
 use rlhf_test_support::{Ran, Scene};
 
 const APP: &str = include_str!("app.py");
+const MESSAGES: &str = include_str!("messages.py");
 
 /// A metric of each iteration in `out`.
 fn curve(scene: &Scene, name: &str) -> Vec<f64> {

@@ -2,27 +2,30 @@
 
 use serde_json::json;
 
-use super::{APP, assert_says, curve};
+use super::{APP, MESSAGES, assert_says, curve};
 use crate::templates::scripted::{ScriptedModel, ScriptedRun};
 use crate::templates::thoughts::model;
 
 const CALL: &str = r#"<tool_call>{"name": "book", "arguments": {"seats": "2", "hall": "C"}}</tool_call>"#;
 
 /// Plays one episode. `source` is an `env`'s source without its closing parenthesis. Each turn gets an end token.
-fn play(source: &str, turns: &[&str]) -> (ScriptedModel, ScriptedRun) {
+pub fn play(source: &str, turns: &[&str]) -> (ScriptedModel, ScriptedRun) {
     let [params, arguments] =
         if source.starts_with("agent") { ["", "with: app()"] } else { ["price: int", "chat(\"Go.\"), with: app(7)"] };
+    let threads = if source.starts_with("agent") { ", threads: sum(play.threads)" } else { "" };
     let program = format!(
         "data rows = range(1)
 env app({params}) = {source}, turns: 9, timeout: 600)
 step over rows[B: 1], iterations: 1 {{
   play = generate(policy, {arguments}, engine: vllm(server))[T: ..600]
   log reward: sum(play.reward), finished: sum(play.finished), tokens: sum(len(play, T))
+  log turns: sum(play.turns){threads}
 }}"
     );
 
     let model = model("tagged", "<|im_end|>");
     model.scene.write("app.py", APP);
+    model.scene.write("messages.py", MESSAGES);
     let run = model.run(&program, &Vec::from_iter(turns.iter().map(|turn| format!("{turn}<|im_end|>"))));
     assert_says(&run.ran, 0, "");
     (model, run)

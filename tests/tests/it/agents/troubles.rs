@@ -2,7 +2,7 @@
 
 use rlhf_test_support::{Ran, Scene};
 
-use super::{APP, assert_says, curve};
+use super::{APP, MESSAGES, assert_says, curve};
 
 const PROGRAM: &str = r#"data rows = range(8)
 env app() = agent(AGENT, turns: 2, timeout: 600, otherwise: -1)
@@ -22,6 +22,7 @@ fn run(agent: &str, changes: &[[&str; 2]]) -> (Scene, Ran) {
     let scene = Scene::with(&[
         ("p.rlhf", &program),
         ("app.py", APP),
+        ("messages.py", MESSAGES),
         ("site-packages/plain.py", ""),
         ("site-packages/keyed.py", keyed),
     ]);
@@ -38,6 +39,15 @@ fn client_hang_up_replays_or_resamples_the_episode() {
         assert_eq!(curve(&scene, "reward"), [1.0; 2]);
         assert!(curve(&scene, "app/retried/undelivered").contains(&0.25));
     }
+}
+
+#[test]
+fn count_tokens_is_replayed_with_its_episode() {
+    let (scene, ran) = run(r#""messages.py:interrupted""#, &[[", stale: 0..1", ""]]);
+    assert_says(&ran, 0, "");
+    assert!(!ran.err.contains("R412"), "{}", ran.err);
+    assert_eq!(curve(&scene, "reward"), [1.0; 2]);
+    assert_eq!(curve(&scene, "app/retried/unavailable")[0], 0.25);
 }
 
 #[test]

@@ -6,7 +6,7 @@
 
 use rlhf_graph::Thoughts;
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_text::{Conversation, Message, Tools, tool_calls};
+use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tools, tool_calls};
 use rlhf_workers::episodes::{ChatRequest, Completion, PromptEnd, Refusal, Request, StepResult};
 
 use super::EpisodeRunner;
@@ -26,14 +26,31 @@ enum RequestError {
     Unread(Fault),
 }
 
+impl RequestError {
+    /// The error for messages that cannot be tokenized.
+    fn invalid(fault: Fault) -> RequestError {
+        if rlhf_text::is_unread(&fault.diagnostic) || rlhf_image::is_image_error(&fault.diagnostic) {
+            RequestError::Unread(fault)
+        } else {
+            RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone())
+        }
+    }
+
+    fn too_long(positions: usize) -> RequestError {
+        let message = format!("This model's maximum context length is {positions} tokens, and the messages exceed it.");
+        RequestError::Refused(EpisodeEnd::Context, Refusal::ContextLengthExceeded, message)
+    }
+}
+
 impl EpisodeRunner<'_> {
-    /// Begins the turn that an agent asks for, or ends its episode.
+    /// Begins the turn that an agent asks for, counts the tokens of its request, or ends its episode.
     pub(super) fn serve(&mut self, index: usize, mut outcome: StepResult) -> Result<(), Fault> {
         let Some(mut request) = outcome.request.take() else {
             self.end_agent(index, outcome);
             return Ok(());
         };
-        if !self.config.roles.is_empty() && !self.config.roles.contains_key(&request.role) {
+        let has_model = self.config.roles.is_empty() || self.config.roles.contains_key(&request.role);
+        if !has_model && !request.counts_tokens {
             let message = format!(
                 "`{}` asks for the model {:?}, which is not a role of this call",
                 self.env.declared.name, request.role
@@ -51,14 +68,17 @@ impl EpisodeRunner<'_> {
             request.variables.entry("enable_thinking").or_insert(thinks.into());
         }
 
-        let (tokens, thread) = match self.tokenize_or_restart(index, &mut request) {
-            Ok(tokenized) => tokenized,
-            Err(RequestError::Unread(fault)) => return Err(self.located(index, fault)),
-            Err(RequestError::Refused(end, code, message)) => {
-                self.episodes[index].end = end;
-                self.env.submit(self.id(index), &Request::Refuse { code, message });
-                return Ok(());
+        if request.counts_tokens {
+            match self.with_fallbacks(index, &mut request, Self::count_tokens) {
+                Ok(prompt_tokens) => self.env.submit(self.id(index), &Request::Count { prompt_tokens }),
+                Err(error) => self.refuse(index, error)?,
             }
+            return Ok(());
+        }
+
+        let (tokens, thread) = match self.with_fallbacks(index, &mut request, Self::tokenize) {
+            Ok(tokenized) => tokenized,
+            Err(error) => return self.refuse(index, error),
         };
         self.env.accept(self.id(index));
 
@@ -124,7 +144,9 @@ impl EpisodeRunner<'_> {
             call.id.get_or_insert_with(|| format!("c{:05}{number:03}", episode.rewards.len()));
         }
 
-        let message = split.message(self.thoughts);
+        // The program's `thoughts:` overrules the request.
+        let separates_thought = request.separates_thought && self.env.declared.options.thoughts.is_none();
+        let message = split.message(if separates_thought { Thoughts::Separate } else { self.thoughts });
         episode.messages.push(message.with("thread", last_thread(&episode.env_tokens)).with("model", &*request.role));
         if !finished {
             self.progress[index].truncated.push(episode.rewards.len());
@@ -137,7 +159,7 @@ impl EpisodeRunner<'_> {
         {
             episode.end = EpisodeEnd::Tokens;
         }
-        if !message.text().starts_with(&split.answer) || !split.thought.is_empty() {
+        if !separates_thought && (!message.text().starts_with(&split.answer) || !split.thought.is_empty()) {
             self.warn_of_inline_thought();
         }
 
@@ -153,26 +175,39 @@ impl EpisodeRunner<'_> {
         }
     }
 
-    /// Tokenizes a request, with two fallbacks that rewrite the request.
+    /// Sends the agent an error response, or ends the run.
+    fn refuse(&mut self, index: usize, error: RequestError) -> Result<(), Fault> {
+        match error {
+            RequestError::Unread(fault) => Err(self.located(index, fault)),
+            RequestError::Refused(end, code, message) => {
+                self.episodes[index].end = end;
+                self.env.submit(self.id(index), &Request::Refuse { code, message });
+                Ok(())
+            }
+        }
+    }
+
+    /// Applies `tokenize` to a request, with two fallbacks that rewrite the request.
     ///
     /// If the new messages cannot be appended to the continued turn, as when the template moves one before earlier
     /// turns, the whole conversation is tokenized as a new thread. If the template refuses a new thread or drops a part
     /// of it, several leading system messages are joined into one.
-    fn tokenize_or_restart(
+    fn with_fallbacks<T>(
         &mut self,
         index: usize,
         request: &mut ChatRequest,
-    ) -> Result<(Vec<u32>, usize), RequestError> {
-        match (self.tokenize(index, request), request.continues) {
+        tokenize: fn(&mut Self, usize, &ChatRequest) -> Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
+        match (tokenize(self, index, request), request.continues) {
             (Err(RequestError::Unread(_)), Some(turn)) => {
                 let history = self.episodes[index].history(turn);
                 request.messages.splice(..0, history);
                 request.continues = None;
-                self.tokenize_or_restart(index, request)
+                self.with_fallbacks(index, request, tokenize)
             }
             (Err(error @ (RequestError::Unread(_) | RequestError::Refused(_, Refusal::InvalidPrompt, _))), None) => {
                 request.messages = with_one_system_message(&request.messages).ok_or(error)?;
-                self.tokenize(index, request)
+                tokenize(self, index, request)
             }
             (tokenized, _) => tokenized,
         }
@@ -182,13 +217,6 @@ impl EpisodeRunner<'_> {
     fn tokenize(&mut self, index: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
         let limit = |end, what: &str| {
             RequestError::Refused(end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."))
-        };
-        let invalid = |fault: Fault| {
-            if rlhf_text::is_unread(&fault.diagnostic) || rlhf_image::is_image_error(&fault.diagnostic) {
-                RequestError::Unread(fault)
-            } else {
-                RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone())
-            }
         };
 
         let episode = &self.episodes[index];
@@ -203,39 +231,13 @@ impl EpisodeRunner<'_> {
             return Err(limit(EpisodeEnd::Tokens, "tokens"));
         }
         if request.calls_tools && self.call_format.is_none() {
-            self.call_format = Some(tokenizer.call_format().map_err(|error| invalid(error.into()))?);
+            self.call_format = Some(tokenizer.call_format().map_err(|error| RequestError::invalid(error.into()))?);
             self.env.warnings.extend(tokenizer.unlisted_tools());
         }
 
-        // Keep the tokens of the turn that the request continues, and encode only the new messages.
-        let context = request.continues.map_or(vec![], |turn| {
-            let end = replies.get(turn).map_or(sampled.len(), |next| next.before);
-            batch::context(&episode.prompt, &sampled[..end], &replies[..turn])
-        });
-        let chat = |messages| Conversation::new(messages).with_variables(request.variables.clone());
-        let end = match request.prompt_end {
-            None => rlhf_text::Turn::Open,
-            Some(PromptEnd::Closed) => rlhf_text::Turn::Closed,
-            Some(PromptEnd::Continued) => rlhf_text::Turn::Continued,
-        };
-        let encode = || match request.continues {
-            Some(turn) => {
-                tokenizer.reply(&chat(episode.history(turn)), &context, &request.messages, rlhf_text::Turn::Open)
-            }
-            None => tokenizer.encode_chat(&chat(request.messages.clone()), end),
-        };
-
-        let bytes = request.messages.iter().map(|message| message.text().len()).sum();
-        let positions = self.model.positions;
-        let encoded =
-            self.encode_within(bytes, positions.saturating_sub(context.len() + 1), encode).map_err(invalid)?;
-        let Some(new_tokens) = encoded.filter(|new_tokens| context.len() + new_tokens.len() < positions) else {
-            let message =
-                format!("This model's maximum context length is {positions} tokens, and the messages exceed it.");
-            return Err(RequestError::Refused(EpisodeEnd::Context, Refusal::ContextLengthExceeded, message));
-        };
+        let (context, new_tokens) = self.encode_request(index, request, self.model.positions - 1)?;
         if context.len() + new_tokens.len() < 2 {
-            return Err(invalid(Fault::new("The messages have fewer than two tokens.")));
+            return Err(RequestError::invalid(Fault::new("The messages have fewer than two tokens.")));
         }
 
         // A second continuation of a turn is a new thread, with a copy of its tokens.
@@ -249,6 +251,55 @@ impl EpisodeRunner<'_> {
             return Err(limit(EpisodeEnd::Tokens, "tokens"));
         }
         Ok((tokens, thread))
+    }
+
+    /// The number of tokens that the model would read before it answered a request. The episode's limits do not apply,
+    /// and the number may exceed the model's context, since an agent counts to find out whether it does.
+    fn count_tokens(&mut self, index: usize, request: &ChatRequest) -> Result<usize, RequestError> {
+        // Tokenizing holds up the other episodes, so a count may take no more text than a turn.
+        let positions = self.model.positions;
+        if text_bytes(request) > MAX_BYTES_PER_TOKEN * positions {
+            return Err(RequestError::too_long(positions));
+        }
+        let (context, new_tokens) = self.encode_request(index, request, u32::MAX as usize)?;
+        Ok(context.len() + new_tokens.len())
+    }
+
+    /// The tokens of the turn that a request continues, as they were sampled, and those of its new messages. Together
+    /// they may have `max_tokens`.
+    fn encode_request(
+        &self,
+        index: usize,
+        request: &ChatRequest,
+        max_tokens: usize,
+    ) -> Result<(Vec<u32>, Vec<u32>), RequestError> {
+        let episode = &self.episodes[index];
+        let sampled = &self.sampled[index];
+        let tokenizer = self.config.tokenizer;
+        let replies = &episode.env_tokens;
+        let context = request.continues.map_or(vec![], |turn| {
+            let end = replies.get(turn).map_or(sampled.len(), |next| next.before);
+            batch::context(&episode.prompt, &sampled[..end], &replies[..turn])
+        });
+
+        let chat = |messages| Conversation::new(messages).with_variables(request.variables.clone());
+        let end = match request.prompt_end {
+            None => rlhf_text::Turn::Open,
+            Some(PromptEnd::Closed) => rlhf_text::Turn::Closed,
+            Some(PromptEnd::Continued) => rlhf_text::Turn::Continued,
+        };
+        let encode = || match request.continues {
+            Some(turn) => {
+                tokenizer.reply(&chat(episode.history(turn)), &context, &request.messages, rlhf_text::Turn::Open)
+            }
+            None => tokenizer.encode_chat(&chat(request.messages.clone()), end),
+        };
+
+        let room = max_tokens.saturating_sub(context.len());
+        match self.encode_within(text_bytes(request), room, encode).map_err(RequestError::invalid)? {
+            Some(new_tokens) if context.len() + new_tokens.len() <= max_tokens => Ok((context, new_tokens)),
+            _ => Err(RequestError::too_long(self.model.positions)),
+        }
     }
 
     /// The rest of an episode's `tokens:`.
@@ -307,6 +358,10 @@ impl EpisodeRunner<'_> {
             self.env.warnings.push(Diagnostic::warning(Code::IgnoredRequestField, declared.span, message).help(help));
         }
     }
+}
+
+fn text_bytes(request: &ChatRequest) -> usize {
+    request.messages.iter().map(|message| message.text().len()).sum()
 }
 
 /// The messages with the leading system messages joined, if there are several.
