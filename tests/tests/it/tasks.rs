@@ -352,6 +352,11 @@ fn shared_prefixes_are_computed_once() {
 }
 
 #[test]
+fn agent_history_is_computed_once() {
+    assert_script_passes("tests/tasks/agent_tokens.py", "AgentTokens");
+}
+
+#[test]
 fn unread_responses_are_skipped() {
     assert_script_passes("tests/tasks/less_work.py", "Demand");
 }
