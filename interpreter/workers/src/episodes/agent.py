@@ -1,6 +1,7 @@
 """The adapter of an agent that owns its loop: each of its requests is an observation, and a turn of the model answers it."""
 
 import hashlib
+import itertools
 import json
 import os
 import socket
@@ -26,6 +27,7 @@ MAX_FORWARDED_REFUSALS = 32
 MAX_REFUSALS = 2000
 # Token counts between two turns after which further ones are refused. No other limit would end a loop of them.
 MAX_COUNTS = 256
+SORTED_JSON = json.JSONEncoder(sort_keys=True)
 
 
 class AgentAdapter(Adapter):
@@ -83,7 +85,9 @@ class AgentEpisode:
         self.target = target
         self.server = server
         self.process: AgentProcess | None = process
+        # The request that the rank has, and the digest of its messages.
         self.pending: Exchange | None = None
+        self.pending_digest = b""
         # The role of each turn, and the turns by the digest of their request with its answer.
         self.roles: list[str] = []
         self.turns: dict[bytes, list[int]] = {}
@@ -122,7 +126,7 @@ class AgentEpisode:
             assistant_message = read_message(completion["choices"][0]["message"], "message", {})
             messages = [*exchange.chat["messages"], assistant_message]
             if not exchange.chat["prompt_end"]:
-                digest = digests(exchange.chat | {"messages": messages})[-1]
+                digest = extend_digest(self.pending_digest, assistant_message)
                 self.turns.setdefault(digest, []).append(len(self.roles))
 
             self.thoughts.append(thought_hashes(messages))
@@ -164,7 +168,9 @@ class AgentEpisode:
                 self.refuse(exchange, ApiError(message, "messages", "invalid_prompt"))
             else:
                 self.pending = exchange
-                return {"request": exchange.chat if exchange.chat["prompt_end"] else self.continuation(exchange.chat)}
+                chat = exchange.chat
+                *prefixes, self.pending_digest = digests(chat)
+                return {"request": chat if chat["prompt_end"] else self.continuation(chat, prefixes)}
 
         has_missed_answer = self.deliveries.has_kept_waiting()
         self.close()
@@ -178,9 +184,9 @@ class AgentEpisode:
         code, line, errors = result
         return self.outcome(code, mask_keys(line), mask_keys(errors))
 
-    def continuation(self, chat: ChatRequest) -> ChatRequest:
-        """A request without the longest prefix that an earlier turn has made."""
-        for count, digest in reversed(list(enumerate(digests(chat)[:-1], 1))):
+    def continuation(self, chat: ChatRequest, prefixes: list[bytes]) -> ChatRequest:
+        """A request without the longest prefix that an earlier turn has made. `prefixes` has their digests."""
+        for count, digest in reversed(list(enumerate(prefixes, 1))):
             for turn in reversed(self.turns.get(digest, [])):
                 # A client may leave thoughts out. One that it has changed makes another history.
                 earlier_thoughts = self.thoughts[turn]
@@ -236,15 +242,16 @@ class AgentEpisode:
 
 
 def digests(chat: ChatRequest) -> list[bytes]:
-    """A hash of each prefix of a request. It leaves out what clients change when they repeat an answer: ids and outer white space."""
-    hasher = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode())
-    prefixes = []
-    for message in chat["messages"]:
-        text = message["content"].strip() if message["role"] == "assistant" else message["content"]
-        calls = [call["function"] for call in message.get("tool_calls", [])]
-        hasher.update(json.dumps([message["role"], text, calls], sort_keys=True).encode())
-        prefixes.append(hasher.digest())
-    return prefixes
+    """A hash of each prefix of a request that has at least one message."""
+    settings = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode()).digest()
+    return list(itertools.accumulate(chat["messages"], extend_digest, initial=settings))[1:]
+
+
+def extend_digest(digest: bytes, message: Json) -> bytes:
+    """Adds a message to a hash. It leaves out what clients change when they repeat an answer: ids and outer white space."""
+    text = message["content"].strip() if message["role"] == "assistant" else message["content"]
+    calls = [call["function"] for call in message.get("tool_calls", [])]
+    return hashlib.sha256(digest + SORTED_JSON.encode([message["role"], text, calls]).encode()).digest()
 
 
 def thought_hashes(messages: list[Json]) -> dict[int, int]:

@@ -81,10 +81,9 @@ def parse_json(text: bytes | str) -> Any:
         containers = [
             item.values() if isinstance(item, dict) else item for item in level if isinstance(item, dict | list)
         ]
-        level = list(itertools.chain.from_iterable(containers))
-    if level:
-        raise ValueError("it is nested too deeply")
-    return value
+        if not (level := list(itertools.chain.from_iterable(containers))):
+            return value
+    raise ValueError("it is nested too deeply")
 
 
 def field(holder: Any, path: str, kind: Any, default: Any = ...) -> Any:
