@@ -36,7 +36,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
-use rlhf_workers::process::UserCode;
+use rlhf_workers::process::{UserCode, command_folder};
 use rlhf_workers::python;
 use serde::Serialize;
 
@@ -436,7 +436,7 @@ fn trial_key(
         }
         RewardSource::Command { command, .. } => {
             let words = command.split_whitespace();
-            let scripts = words.filter_map(|word| files::find(folder, word));
+            let scripts = words.filter_map(|word| files::find(command_folder(reward, folder), word));
             ((command.as_str(), ""), scripts.collect())
         }
         // A service may be slow, or bill its calls.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, files, untrusted};
 use rlhf_lang::graph::{Graph, Reward, RewardSource};
-use rlhf_workers::process::UserCode;
+use rlhf_workers::process::{UserCode, command_folder};
 use tree_sitter::Node;
 
 use crate::rule::python_names::{children, parse};
@@ -62,6 +62,7 @@ fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
             others.chain([file.as_str()]).filter_map(|name| UserCode::local_file(folder, name)).collect()
         }
         RewardSource::Command { command, .. } => {
+            let folder = command_folder(reward, folder);
             // A quoted part may be one path, or a command for a shell.
             let quoted = || command.split(['"', '\'']);
             let words = Vec::from_iter(quoted().flat_map(str::split_whitespace).chain(quoted()));

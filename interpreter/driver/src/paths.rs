@@ -118,6 +118,23 @@ impl<'p> PathResolver<'p> {
                 *path = self.model_of_run(path);
             }
         }
+
+        for reward in &mut graph.rewards {
+            if let RewardSource::Command { command, span } = &reward.source
+                && let Some(folder) = task_folders.get(&span.file)
+                && self.belongs_in(command, folder)
+            {
+                reward.options.command_folder = Some(folder.display().to_string());
+            }
+        }
+    }
+
+    /// Whether the command of a task belongs in that task's folder. A user's own program may have the command's files instead.
+    fn belongs_in(&self, command: &str, task_folder: &Path) -> bool {
+        let words = command.split(|c: char| c.is_whitespace() || "\"';".contains(c));
+        let names_file_in =
+            |folder: &Path| words.clone().any(|word| Path::new(word).is_relative() && folder.join(word).is_file());
+        self.program.is_shipped() || (names_file_in(task_folder) && !names_file_in(&self.program.folder))
     }
 
     /// Returns a value with each of its paths resolved.

@@ -348,6 +348,9 @@ pub struct PythonOptions {
     /// True for `per: response`: a service gets one request for each response.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_per_response: bool,
+    /// The folder that replaces the program's for a command that a task declares.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command_folder: Option<String>,
 }
 
 /// The place of a thought in the turns that an environment or a reward gets.

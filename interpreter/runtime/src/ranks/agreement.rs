@@ -121,6 +121,7 @@ fn comparable_graph(graph: &Graph) -> Graph {
         if let RewardSource::Python { file, .. } = &mut reward.source {
             file.clear();
         }
+        reward.options.command_folder = None;
     }
     graph
 }

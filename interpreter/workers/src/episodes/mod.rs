@@ -30,8 +30,8 @@ use serde_json::{Value as Json, json};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
-use crate::process::hidden_variables;
 use crate::process::installation::Installation;
+use crate::process::{command_folder, hidden_variables};
 use crate::reward::{Python, interrupted, keep_answer, outage};
 use crate::service::outage::Outage;
 use admission::Admission;
@@ -131,7 +131,8 @@ impl Environment {
         let (supervisor, reply) = Supervisor::start(declared, rewards, base, python)?;
         hidden_variables::warn(declared, &reply.hidden);
         if let RewardSource::Command { command, .. } = &declared.source {
-            hidden_variables::warn(declared, &hidden_variables::in_command(command, base, declared));
+            let folder = command_folder(declared, base);
+            hidden_variables::warn(declared, &hidden_variables::in_command(command, folder, declared));
         }
 
         Ok(Environment {
@@ -152,7 +153,7 @@ impl Environment {
             outage: outage(declared),
             counts: FailureCounts::default(),
             admission: Admission::default(),
-            installation: Installation::new(base),
+            installation: Installation::new(command_folder(declared, base)),
         })
     }
 

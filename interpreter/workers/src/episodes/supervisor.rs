@@ -15,10 +15,10 @@ use serde_json::{Value as Json, json};
 use super::{RewardUse, StepResult};
 use crate::cause::Cause;
 use crate::failure::Failure;
-use crate::process::UserCode;
 use crate::process::guard::{GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
+use crate::process::{UserCode, command_folder};
 use crate::python::package::EntryPoint;
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
@@ -107,6 +107,7 @@ impl Supervisor {
             }
             RewardSource::Command { command, span } => {
                 target["command"] = json!(command);
+                target["folder"] = json!(command_folder(env, base));
                 (Code::RewardUnresolvable, *span, "`rlhf doc agent` describes agents")
             }
             RewardSource::Http { url, span, .. } => {

@@ -10,6 +10,11 @@ use rlhf_graph::source::Span;
 use rlhf_graph::{PythonOptions, Reward, RewardSource};
 use serde_json::{Value as Json, json};
 
+/// The folder in which the files of a reward's command are looked up, and in which an agent's command runs.
+pub fn command_folder<'a>(reward: &'a Reward, program_folder: &'a Path) -> &'a Path {
+    reward.options.command_folder.as_ref().map_or(program_folder, Path::new)
+}
+
 /// The location of Python code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserCode {
@@ -40,7 +45,7 @@ impl UserCode {
                 ),
                 None if name.starts_with("std.") => (
                     format!("the standard library has no Python module `{name}`"),
-                    "it has `std.classifier`, `std.envs` and `std.maths`".into(),
+                    "it has `std.classifier`, `std.envs`, `std.maths` and `std.verifiers`".into(),
                 ),
                 None => (format!("there is no file `{name}`"), elsewhere(folder, name)),
             };

@@ -9,4 +9,4 @@ pub(crate) mod installation;
 pub(crate) mod json_lines;
 pub(crate) mod log;
 
-pub use code::UserCode;
+pub use code::{UserCode, command_folder};

@@ -43,7 +43,7 @@ use crate::failure_counts::FailureCounts;
 use crate::judge;
 use crate::lock;
 use crate::process::log::Log;
-use crate::process::{UserCode, hidden_variables};
+use crate::process::{UserCode, command_folder, hidden_variables};
 use crate::service::Service;
 use crate::service::outage::Outage;
 use cache::ReplyCache;
@@ -152,6 +152,7 @@ impl RewardWorkers {
                 Source::Python(python::Workers::start(target)?.into())
             }
             RewardSource::Command { command, span } => {
+                let base = command_folder(reward, base);
                 hidden_variables::warn(reward, &hidden_variables::in_command(command, base, reward));
                 Source::Command(command::RewardCommand::find(command, *span, base, python)?)
             }
