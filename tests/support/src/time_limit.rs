@@ -16,3 +16,10 @@ pub fn growing<T, E: Debug>(short: Duration, mut attempt: impl FnMut(Duration) -
     }
     attempt(25 * short)
 }
+
+/// Polls a condition. If it never holds, the test runner's own time limit ends the test.
+pub fn wait_until(mut condition: impl FnMut() -> bool) {
+    while !condition() {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rlhf_test_support::time_limit::growing;
+use rlhf_test_support::time_limit::{growing, wait_until};
 use rlhf_test_support::{Checkpoint, Running, Scene};
 use serde_json::Value;
 
@@ -71,12 +71,6 @@ fn try_start_until_blocked(scene: &Scene, words: &[&str]) -> Result<Running, Str
     let mut run = scene.start(&[&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--json"], words].concat());
     wait_until(|| scene.exists("held") || run.has_ended());
     if scene.exists("held") { Ok(run) } else { Err(run.end().err) }
-}
-
-fn wait_until(mut condition: impl FnMut() -> bool) {
-    while !condition() {
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 fn remove(scene: &Scene, name: &str) {

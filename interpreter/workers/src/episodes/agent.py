@@ -32,6 +32,7 @@ SORTED_JSON = json.JSONEncoder(sort_keys=True)
 
 class AgentAdapter(Adapter):
     has_state = True
+    closes = True
 
     def __init__(self, target: Target, preloaded: Preloaded | None, channel: socket.socket) -> None:
         super().__init__([])
@@ -101,8 +102,9 @@ class AgentEpisode:
 
     def warnings(self) -> list[EnvironmentWarning]:
         warnings: list[EnvironmentWarning] = []
-        if self.server.rejection:
-            message = f"sent a request that was refused: {self.server.rejection}"
+        if rejection := self.server.rejection or self.server.keyless_rejection:
+            sender = "" if self.server.rejection else "or another client of its port "
+            message = f"{sender}sent a request that was refused: {rejection}"
             advice = "an agent that catches this error is trained on whatever it does then"
             warnings.append({"code": "R410", "message": message, "help": advice})
         if self.late_imports:
@@ -237,7 +239,7 @@ class AgentEpisode:
         self.deliveries.close()
         self.server.close()
         if self.process:
-            self.process.kill()
+            self.process.stop()
             self.process = None
 
 

@@ -23,6 +23,7 @@ from ..process.failures import MAX_MESSAGE, InterfaceError, exception_chain, fai
 from ..process.hidden_variables import hidden_reads, take_hidden_reads
 from ..process.protocol import Failure, Json
 from ..process.seeding import isolate_package_imports, seed_generators
+from ..process.termination import KILL_TIMEOUT, Termination, kill_remaining_processes, reap_children, terminate_group
 from .adapters import awaited, is_metric, load, number
 from .agent_address import resolve_agent_address
 from .client_variables import client_variables
@@ -67,6 +68,7 @@ class AgentProcess:
         # A command's error output passes through a file, since its end tells the cause of a failure.
         self.errors = tempfile.TemporaryFile() if target["command"] else None  # noqa: SIM115
         self.logged = 0
+        self.closing_seconds = target["closing"]
         self.last_errors = b""
         # The large packages that the agent has imported for itself, once it has exited.
         self.late_imports: list[str] = []
@@ -79,10 +81,14 @@ class AgentProcess:
             stdin.seek(0)
             self.pid = os.fork()
             if self.pid:
+                # Both processes set the group, so that it exists whichever of them runs first.
+                with contextlib.suppress(OSError):
+                    os.setpgid(self.pid, self.pid)
                 return
 
             try:
                 os.setpgid(0, 0)
+                signal.signal(signal.SIGHUP, signal.SIG_DFL)
                 os.dup2(stdin.fileno(), 0)
                 os.dup2(self.output.fileno(), 1)
                 if self.errors:
@@ -96,8 +102,9 @@ class AgentProcess:
                 os._exit(127)
 
     def result(self) -> tuple[int, str, str] | None:
-        """The exit code with the last line of its output and the end of its errors, once it has exited. Kills its remaining children."""
+        """The exit code with the last line of its output and the end of its errors, once it has exited. Kills what it has left."""
         self.log_errors()
+        reap_children(kept=self.pid)
         if not os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             return None
 
@@ -120,10 +127,20 @@ class AgentProcess:
             self.logged += os.write(2, part)
             self.last_errors = (self.last_errors + part)[-MAX_MESSAGE:]
 
+    def stop(self) -> None:
+        """Ends an agent that is still running. It gets time to release what is not its descendant, such as a container."""
+        terminate_group(self.pid, self.closing_seconds - KILL_TIMEOUT)
+        kill_remaining_processes()
+        # Nobody reads the log once the run has been killed.
+        with contextlib.suppress(BrokenPipeError):
+            self.log_errors()
+
     def kill(self) -> int:
         with contextlib.suppress(OSError):
             os.killpg(self.pid, signal.SIGKILL)
-        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        status = os.waitpid(self.pid, 0)[1]
+        kill_remaining_processes()
+        return os.waitstatus_to_exitcode(status)
 
 
 def last_line(output: bytes) -> str:
@@ -155,11 +172,14 @@ def run_function(target: Target, preloaded: Preloaded | None) -> NoReturn:
     atexit._clear()
     gc.freeze()
 
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    termination = Termination()
+
     result: float | Json | Failure
     try:
         with open(0, closefd=False) as stdin:
             arguments = json.load(stdin)
-        asyncio.set_event_loop(asyncio.new_event_loop())
 
         # The import and the call each begin at the seed.
         seed = int(os.environ["RLHF_SEED"])
@@ -178,10 +198,13 @@ def run_function(target: Target, preloaded: Preloaded | None) -> NoReturn:
 
     # A fork that the agent has made must not report. `os._exit` skips exit handlers and flushes no file.
     if os.getpid() == agent_pid:
+        termination.unwind_tasks(loop)
         atexit._run_exitfuncs()
         for file in [sys.stdout, *(x for x in gc.get_objects() if type(x) in (io.TextIOWrapper, io.BufferedWriter))]:
             with contextlib.suppress(OSError, ValueError):
                 file.flush()
+        termination.exit_if_requested()
+
         late_imports = preloaded.late_imports() if preloaded else []
         lines = [" ".join(take_hidden_reads()), " ".join(late_imports), json.dumps(result)]
         os.write(output, "\n".join(lines).encode())

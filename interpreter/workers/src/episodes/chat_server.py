@@ -41,6 +41,8 @@ class ChatServer:
         }
         # The reason for which the first malformed or unsupported request was refused.
         self.rejection = ""
+        # The same for a request without the key, which need not be the agent's.
+        self.keyless_rejection = ""
 
     def close(self) -> None:
         self.listener.close()
@@ -97,7 +99,9 @@ class ChatServer:
 
     def error_body(self, request: HttpRequest, error: ApiError) -> Json:
         """Also records the error, since the agent may hide it."""
-        if request.method == "POST" and error.code != THREAD_UNSUPPORTED:
+        if request.method == "POST" and error.status == 401:
+            self.keyless_rejection = error.message
+        elif request.method == "POST" and error.code != THREAD_UNSUPPORTED:
             self.rejection = self.rejection or error.message
         return self.api_of(request).error_body(error)
 

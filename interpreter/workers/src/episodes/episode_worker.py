@@ -9,9 +9,11 @@ import traceback
 from typing import Any, NoReturn
 
 from ..process.failures import check_signals, failure, received_signals, survive_job_signals
+from ..process.guard import become_subreaper
 from ..process.hidden_variables import take_hidden_reads
 from ..process.images import as_data_uri, as_pillow_image, load_with_images, truncated
 from ..process.seeding import seed_generators
+from ..process.termination import kill_remaining_processes
 from .adapters import Adapter, StepResult, adapter_for
 from .agent import AgentAdapter
 from .openenv_client import OpenEnvAdapter
@@ -49,6 +51,7 @@ def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
         if not target["is_agent"]:
             asyncio.set_event_loop(asyncio.new_event_loop())
         if target["is_agent"]:
+            become_subreaper()
             adapter = AgentAdapter(target, source, channel)
         elif target["url"]:
             adapter = OpenEnvAdapter(target["url"], target["secrets"], target["show"])
@@ -84,6 +87,9 @@ def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
         except Exception:  # noqa: BLE001
             traceback.print_exc()
         finally:
+            # The request may have been cancelled while the agent was starting, before the adapter knew of it.
+            if target["is_agent"] and os.getpid() == worker_pid:
+                kill_remaining_processes()
             os._exit(0)
 
 

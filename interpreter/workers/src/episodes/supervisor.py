@@ -25,6 +25,7 @@ from ..process.guard import POLL_INTERVAL, descendants, guard
 from ..process.hidden_variables import watch_hidden_variables
 from ..process.import_log import log_imports
 from ..process.seeding import seed_generators
+from ..process.termination import Orphans
 from ..process.user_code import take_socket
 from .agent_process import preload, run_function
 from .episode_worker import send, work
@@ -40,6 +41,7 @@ STALL_SECONDS = 1
 
 @dataclass
 class Worker:
+    slot: int
     pid: int
     channel: socket.socket
     received: bytearray = field(default_factory=bytearray)
@@ -52,16 +54,21 @@ class Worker:
     is_new: bool = True
     # Whether its environment has `close`, which gets time before the worker is killed.
     closes: bool = False
+    # Whether its agent is waiting for an answer.
+    has_open_episode: bool = False
 
 
 class Supervisor:
-    def __init__(self, channel: socket.socket, target: Target, source: Any) -> None:
+    def __init__(self, channel: socket.socket, target: Target, source: Any, guard_pid: int) -> None:
         self.channel = channel
+        self.orphans = Orphans(guard_pid) if target["is_agent"] else None
         self.target = target
         self.source = source
         self.workers: dict[int, Worker] = {}
         # Workers in `close`, with the processes that they had started.
         self.closing: list[tuple[Worker, list[int]]] = []
+        # The request of each slot whose previous agent is still cleaning up.
+        self.postponed: dict[int, Request] = {}
         self.events = selectors.PollSelector()
         self.events.register(channel, selectors.EVENT_READ)
 
@@ -90,6 +97,7 @@ class Supervisor:
 
     def shut_down(self) -> None:
         """Closes all environments in parallel."""
+        self.postponed.clear()
         for slot, worker in list(self.workers.items()):
             if worker.closes:
                 self.end(slot)
@@ -113,6 +121,13 @@ class Supervisor:
         elif running and request["do"] == "retire":
             self.end(slot)
         if request["do"] in ("hold", "retire"):
+            return
+
+        # An agent that is abandoned cleans up before the next one starts, and not within that one's time limit.
+        if running and running.has_open_episode and request["do"] == "reset":
+            self.end(slot)
+        if self.target["is_agent"] and any(worker.slot == slot for worker, _ in self.closing):
+            self.postponed[slot] = request
             return
 
         if request.get("needs_state") and not (slot in self.workers and self.workers[slot].was_reset):
@@ -155,10 +170,12 @@ class Supervisor:
             with contextlib.suppress(OSError):  # A dead or silent worker is detected later.
                 parent_end.sendall(startup_input())
         parent_end.settimeout(self.target["timeout"])
-        self.workers[slot] = Worker(pid, parent_end, deadline=time.monotonic() + self.target["start"])
+        self.workers[slot] = Worker(slot, pid, parent_end, deadline=time.monotonic() + self.target["start"])
         self.events.register(parent_end, selectors.EVENT_READ, (slot, self.workers[slot]))
 
     def receive(self, slot: int, worker: Worker) -> None:
+        if self.workers.get(slot) is not worker:  # A request of the same round has ended it.
+            return
         try:
             chunk = worker.channel.recv(1 << 20)
         except OSError:
@@ -190,6 +207,7 @@ class Supervisor:
             worker.request = None
             worker.deadline = math.inf
             worker.is_new = False
+            worker.has_open_episode = "request" in reply
             if "error" in reply:
                 self.end(slot)
 
@@ -199,24 +217,38 @@ class Supervisor:
         self.events.unregister(worker.channel)
         worker.channel.close()
         if not worker.closes:
-            return kill(worker, [])
+            return self.kill(worker, [])
 
         if worker.request:
             # Interrupts the request, so that the worker gets to `close`.
             os.kill(worker.pid, signal.SIGHUP)
         worker.deadline = time.monotonic() + self.target["closing"]
-        self.closing.append((worker, descendants(worker.pid, worker.pid)))
+        # An agent's worker adopts its orphans, and kills them itself.
+        started = [] if self.target["is_agent"] else descendants(worker.pid, worker.pid)
+        self.closing.append((worker, started))
         return 0
 
     def reap(self) -> None:
         """Kills the workers that have finished `close` or run out of time for it."""
         for worker, started in list(self.closing):
-            if (
-                os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-                or time.monotonic() > worker.deadline
-            ):
-                self.closing.remove((worker, started))
-                kill(worker, started)
+            exited = os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            if not exited and time.monotonic() <= worker.deadline:
+                continue
+
+            self.closing.remove((worker, started))
+            if exited and exited.si_code == os.CLD_EXITED and self.target["is_agent"]:
+                # Nothing is left to kill, and a search of all processes for each of hundreds of workers takes seconds.
+                os.waitpid(worker.pid, 0)
+            else:
+                self.kill(worker, started)
+            if request := self.postponed.pop(worker.slot, None):
+                self.dispatch(request)
+
+    def kill(self, worker: Worker, started: list[int]) -> int:
+        code = kill(worker, started)
+        if self.orphans:
+            self.orphans.kill()
+        return code
 
     def fail(self, slot: int, why: str, cause: str = "call") -> None:
         send(self.channel, {"slot": slot, "error": failure(InterfaceError(why), "") | {"cause": cause}})
@@ -254,6 +286,7 @@ def main() -> None:
     if "worker" in roles:
         work(channel, target, None)
 
+    guard_pid = os.getpid()
     guard(target["parent"], channel.fileno(), target["closing"] + 1)
     survive_job_signals()
     # Writing to a worker that has died is an error, not the end of this process.
@@ -270,7 +303,7 @@ def main() -> None:
 
     # A garbage collection in a worker would copy every page that it shares with this process.
     gc.freeze()
-    supervisor = Supervisor(channel, target, source)
+    supervisor = Supervisor(channel, target, source, guard_pid)
     try:
         supervisor.serve()
     finally:

@@ -28,6 +28,7 @@ const COMMON: Files = embed![
     "process/pinned_code.py",
     "process/protocol.py",
     "process/seeding.py",
+    "process/termination.py",
     "process/user_code.py",
 ];
 const REWARD: Files =

@@ -1,5 +1,6 @@
 //! Agents with a client of the standard library. `tests/agents` has those with real packages.
 
+mod cleanup;
 mod command_folders;
 mod exposure;
 mod messages;
