@@ -19,7 +19,7 @@ shares=(
     "${short_shares[@]}"
     "vllm sglang gguf"
     "served soak"
-    "granite agent-soak"
+    "granite agent-soak sandbox"
     "launchers"
     "dry"
     "fresh-seeds pythons"

@@ -34,6 +34,7 @@ long_vllm() { tests/engines/run "$rlhf" vllm; }
 long_sglang() { tests/engines/run "$rlhf" sglang; }
 long_served() { tests/engines/run "$rlhf" families; }
 long_agents() { tests/agents/run "$rlhf"; }
+long_sandbox() { tests/sandbox/run "$rlhf"; }
 long_trl() {
     ensure_long
     "$root/.venv-long/bin/python" tests/agents/trl_runs.py "$rlhf"
@@ -87,7 +88,7 @@ long_fresh_seeds() {
 
 # The workers' tests on the oldest and the newest Python that rewards may run in.
 long_pythons() {
-    local version tests='package(rlhf-workers) or (package(rlhf-tests) and test(/^agents::troubles::/))'
+    local version tests='package(rlhf-workers) or (package(rlhf-tests) and test(/^agents::(troubles|cleanup)::/))'
     for version in 3.10 3.14; do
         ensure_conda "python-$version" "python=$version"
         RLHF_PYTHON="$root/.cache/python-$version/bin/python3" nextest --workspace --filterset "($tests) and not $slow"
@@ -105,6 +106,7 @@ long_bench() {
     bench/ranks --smoke
     bench/reallocation --smoke
     bench/check --smoke
+    bench/agents --smoke
 }
 
 long_site() {

@@ -86,6 +86,7 @@ pub const PYTHON_MODULES: &[(&str, &str)] = &[
     ("std.classifier", include_str!("../std/classifier.py")),
     ("std.envs", include_str!("../std/envs.py")),
     ("std.maths", include_str!("../std/maths.py")),
+    ("std.verifiers", include_str!("../std/verifiers.py")),
 ];
 
 /// The source of a Python module of rewards or environments, as `python("std.maths:equal")` names.

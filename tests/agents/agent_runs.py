@@ -234,6 +234,7 @@ def messages_protocol():
 
 def verifiers():
     uses_tools(start("rubric", **TOOLS, agent='"rubrics.py:run", args: { name: "tools" }'))
+    start("broken", **TOOLS, agent='"rubrics.py:run", args: { name: "broken" }').wait(1, "the environment is broken")
 
 
 def learning():

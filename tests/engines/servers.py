@@ -117,13 +117,13 @@ class Server:
 class Run:
     """A started command of rlhf."""
 
-    def __init__(self, folder, *arguments, variables=None):
+    def __init__(self, folder, *arguments, variables=None, launcher=()):
         self.log = folder / f"rlhf-{uuid.uuid4().hex}.log"
         self.out = folder / arguments[arguments.index("--out") + 1] if "--out" in arguments else None
         with self.log.open("w") as log:
             variables = os.environ | KEYS | (variables or {})
             self.process = subprocess.Popen(
-                [os.environ["RLHF"], *arguments], cwd=folder, env=variables, stdout=log, stderr=log
+                [*launcher, os.environ["RLHF"], *arguments], cwd=folder, env=variables, stdout=log, stderr=log
             )
         atexit.register(self.process.kill)
 
