@@ -27,6 +27,8 @@ MAX_FORWARDED_REFUSALS = 32
 MAX_REFUSALS = 2000
 # Token counts between two turns after which further ones are refused. No other limit would end a loop of them.
 MAX_COUNTS = 256
+# Characters of the line with which a command reports an outage that are shown to the user.
+MAX_QUOTED = 300
 SORTED_JSON = json.JSONEncoder(sort_keys=True)
 
 
@@ -213,7 +215,10 @@ class AgentEpisode:
             return {"error": raised}
         if code:
             how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
-            cause = printed_cause(errors.rpartition("\n")[2]) or exit_cause(code)
+            last_error = errors.rpartition("\n")[2]
+            cause = printed_cause(last_error) or exit_cause(code)
+            if code == os.EX_TEMPFAIL and last_error:
+                how += f" after printing {last_error[-MAX_QUOTED:]!r}"
             return failed(f"the agent {how}; its error output is in rewards.log", cause) | {"stderr": errors}
         return self.read_reward(line) if self.target["is_scored"] else {"done": True, "reward": 0}
 
