@@ -1,6 +1,7 @@
 """Runs rlhf's side of every comparison of bench/run on a tiny random model, which is the race's classifier too."""
 
 import os
+from dataclasses import replace
 from pathlib import Path
 
 from bench.common.measuring import THREADS, scratch
@@ -22,7 +23,8 @@ def main() -> None:
             print(f"bench smoke: a {job} step in {dtype} took {seconds:.2f} s")
 
         for everyday_job in everyday_jobs.JOBS.values():
-            seconds = rlhf_side.measure(everyday_job, Path(model), steps=1)["steps"][0]["seconds"]
+            without_downloads = replace(everyday_job, teacher=None)
+            seconds = rlhf_side.measure(without_downloads, Path(model), steps=1)["steps"][0]["seconds"]
             print(f"bench smoke: a step of the everyday job {everyday_job.name} took {seconds:.2f} s")
 
         rate = speed.rlhf(speed.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]

@@ -7,14 +7,14 @@ import argparse
 import os
 import shlex
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
 from bench.common.measuring import RESULTS_HELP, THREADS, Results, RunFailed
 
 from . import rlhf_side
-from .checkpoints import model_of
+from .checkpoints import download, model_of
 from .jobs import JOBS, Job
 from .limits import cpu_name, measure_limits
 from .table import Comparison, show
@@ -25,6 +25,8 @@ def main() -> None:
     options = parse_options()
     os.environ["OMP_NUM_THREADS"] = str(THREADS)
     jobs = [JOBS[name] for name in options.jobs]
+    if options.model:
+        jobs = [replace(job, teacher=None) for job in jobs]
 
     if options.command:
         for job in jobs:
@@ -35,6 +37,10 @@ def main() -> None:
 
     # Models are downloaded before anything is timed.
     models = {job: options.model or model_of(job) for job in jobs}
+    for job in jobs:
+        if job.teacher:
+            download(job.teacher)
+
     results = Results(options.results)
     limits = results.get("everyday limits", {"cpu": cpu_name(), "threads": THREADS}, measure_limits)
     comparisons = [compare(job, model, options, results) for job, model in models.items()]

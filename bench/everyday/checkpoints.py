@@ -2,6 +2,7 @@
 
 import json
 import os
+from functools import cache
 from pathlib import Path
 
 from bench.common.measuring import Json
@@ -10,11 +11,19 @@ from .jobs import Job
 
 
 def model_of(job: Job) -> Path:
+    return download(job.model) if job.model else Path(os.environ["RLHF_SMOLLM2"])
+
+
+def teacher_of(job: Job, model: Path, folder: Path) -> Path:
+    """The checkpoint of the job's teacher. If the job names none, one is written into `folder`."""
+    return download(job.teacher) if job.teacher else write_softened_model(model, folder / "teacher")
+
+
+@cache
+def download(name: str) -> Path:
     from huggingface_hub import snapshot_download
 
-    if job.model is None:
-        return Path(os.environ["RLHF_SMOLLM2"])
-    return Path(snapshot_download(job.model, allow_patterns=["*.json", "*.jinja", "merges.txt", "*.safetensors"]))
+    return Path(snapshot_download(name, allow_patterns=["*.json", "*.jinja", "merges.txt", "*.safetensors"]))
 
 
 def config_of(model: Path) -> Json:
@@ -36,6 +45,21 @@ def link_with_end_tokens(model: Path, into: Path, mean_length: int) -> Path:
     eos = config["eos_token_id"]
     ends = [*(eos if isinstance(eos, list) else [eos]), *range(vocabulary - vocabulary // mean_length, vocabulary)]
     (into / "generation_config.json").write_text(json.dumps({"eos_token_id": ends}))
+    return into
+
+
+def write_softened_model(model: Path, into: Path) -> Path:
+    """Writes the model with half its logits, so that the model has something to learn from it."""
+    from safetensors.torch import load_file, save_file
+
+    into.mkdir()
+    for file in model.iterdir():
+        if "safetensors" not in file.name:
+            (into / file.name).symlink_to(file.resolve())
+
+    tensors = {name: tensor for file in model.glob("*.safetensors") for name, tensor in load_file(file).items()}
+    tensors["model.norm.weight"] /= 2
+    save_file(tensors, into / "model.safetensors", metadata={"format": "pt"})
     return into
 
 

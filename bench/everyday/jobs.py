@@ -15,7 +15,7 @@ BETA = {"grpo": 0.04, "ppo": 0.2, "dpo": 0.1}
 class Job:
     name: str
     title: str
-    algorithm: Literal["grpo", "rlvr", "ppo", "sft", "dpo"]
+    algorithm: Literal["grpo", "rlvr", "ppo", "sft", "dpo", "distill"]
     # Rows per step.
     batch: int
     # Responses per row.
@@ -31,6 +31,8 @@ class Job:
     document: int = 0
     # Rows whose responses all get the same reward.
     tied: int = 0
+    # The Hugging Face id of the teacher in distillation. Without one, the teacher is a changed copy of the model.
+    teacher: str | None = None
 
     @property
     def trainer(self) -> str:
@@ -43,7 +45,12 @@ class Job:
 
     @property
     def is_sampled(self) -> bool:
-        return self.trainer in ("grpo", "ppo")
+        return self.trainer in ("grpo", "ppo", "distill")
+
+    @property
+    def has_samplers(self) -> bool:
+        """Whether TRL's trainer offers a choice of samplers."""
+        return self.trainer in ("grpo", "distill")
 
     @property
     def responses(self) -> int:
@@ -65,6 +72,7 @@ def with_adapters(job: Job) -> list[Job]:
 
 SHORT = SHORT_JOBS["grpo"]
 OLMO = "allenai/OLMo-2-0425-1B-Instruct"
+TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 JOBS = {
     job.name: job
     for job in [
@@ -74,6 +82,7 @@ JOBS = {
         Job("ppo", "PPO, 8 × 1 × 128", "ppo", batch=8, group=1, limit=128),
         Job("sft", "SFT, 4 × up to 2,048", "sft", batch=4, group=1, limit=2048, lengths="uneven"),
         Job("dpo", "DPO, 2 pairs up to 2,048", "dpo", batch=2, group=2, limit=2048, lengths="uneven"),
+        Job("distill", "Distillation from 360M, 8 × 256", "distill", batch=8, group=1, limit=256, teacher=TEACHER),
         Job("1b", "GRPO on OLMo 2 1B, 4 × 64, LoRA", "grpo", batch=1, group=4, limit=64, weights="lora", model=OLMO),
         Job("tied", "RLVR, 2 × 8 × 64 after 1,000, half tied", "rlvr", batch=2, group=8, limit=64, system=1000, tied=1),
         Job("sft-system", "SFT, 8 × 128 after 2,000", "sft", batch=8, group=1, limit=128, system=2000),

@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.common.matrix_peak import matrix_peak
 from bench.common.measuring import Json
 
-from .checkpoints import config_of
+from .checkpoints import config_of, download
 from .jobs import BETA, LORA_RANK, Job
 from .rows import given_responses, prompt_tokens, rows_of
 
@@ -24,7 +24,7 @@ NF4_BYTES = 0.5 + 4 / 64
 
 @dataclass(frozen=True)
 class Work:
-    # FLOPs of everything but sampling: the passes of the reference, reward model and critic, and the updates.
+    # FLOPs of everything but sampling: the passes of the reference, teacher, reward model and critic, and the updates.
     training_flops: float
     sampling_flops: float
     # Weights and KV cache that sampling reads.
@@ -91,15 +91,20 @@ def work_of_rows(job: Job, model: Path, rows: list[Json], lengths: list[int]) ->
         start = len(prompts[index // job.group])
         positions += range(start, start + length - 1)
 
-    body = 2 * sizes.body * len(positions)
+    def forward_flops(sizes: Sizes) -> tuple[int, int, int]:
+        """Of the layers' matrices, of attention, and of the head."""
+        pairs = sum(position + 1 for position in positions)
+        return 2 * sizes.body * len(positions), 4 * sizes.queries * pairs, 2 * sizes.head * scored
+
+    body, attention, head = forward_flops(sizes)
     adapters = 2 * sizes.adapters * len(positions)
-    attention = 4 * sizes.queries * sum(position + 1 for position in positions)
-    head = 2 * sizes.head * scored
     forward = body + attention + head
 
     training = (3 if job.weights == "all" else 2) * (body + head) + 3 * (attention + adapters)
     if job.algorithm in BETA:
         training += forward
+    if job.algorithm == "distill":
+        training += sum(forward_flops(Sizes.of(job, download(job.teacher) if job.teacher else model)))
     if job.algorithm == "ppo":
         # The score and the old values count 1 each, and the critic's update 3.
         training += 5 * (body + attention)

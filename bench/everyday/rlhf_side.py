@@ -5,7 +5,7 @@ from pathlib import Path
 
 from bench.common.measuring import ROOT, THREADS, Json, expect, rlhf_command, scratch, write_rows
 
-from .checkpoints import link_with_end_tokens, write_reward_model
+from .checkpoints import link_with_end_tokens, teacher_of, write_reward_model
 from .jobs import BETA, LEARNING_RATE, LORA_RANK, LORA_TARGETS, Job
 from .processes import run_side
 from .rows import given_responses, prompt_tokens, rows_of
@@ -39,6 +39,8 @@ def prepare(job: Job, model: Path, steps: int, folder: Path) -> list[str]:
         case "ppo":
             # TRL's trainer makes one update per pass over a rollout, whatever its number of minibatches.
             params |= {"judge_at": write_reward_model(model, folder / "judge"), "minibatch": job.batch}
+        case "distill":
+            params["teacher_at"] = teacher_of(job, model, folder)
         case "sft":
             params |= {"demos": file, "held": "none"}
         case "dpo":
@@ -64,7 +66,7 @@ def measure(job: Job, model: Path, steps: int) -> Json:
 def step_of(job: Job, model: Path, event: Json, out: Path) -> Json:
     if not job.is_sampled:
         lengths = [len(response.ids) for row in rows_of(job, model) for response in given_responses(model, row)]
-    elif job.algorithm == "ppo":
+    elif job.algorithm in ("ppo", "distill"):
         lengths = [job.limit] * job.responses
     else:
         samples = [json.loads(line) for line in (out / "samples.jsonl").read_text().splitlines()]
@@ -75,12 +77,14 @@ def step_of(job: Job, model: Path, event: Json, out: Path) -> Json:
 
     expect("rlhf's response tokens", event["sampled_tokens" if job.is_sampled else "answer_tokens"], sum(lengths))
     expect("rlhf's reference pass", any(call.startswith("ref") for call in event["seconds"]), job.algorithm in BETA)
-    expect("rlhf has a gradient", event["metrics"]["policy.grad_norm"] > 0, True)
+
+    trained, rollout = ("student", "own") if job.algorithm == "distill" else ("policy", "roll")
+    expect("rlhf has a gradient", event["metrics"][f"{trained}.grad_norm"] > 0, True)
     return {
         "seconds": event["elapsed"],
-        "sampling": event["seconds"]["roll"] if job.is_sampled else 0,
+        "sampling": event["seconds"][rollout] if job.is_sampled else 0,
         "calls": event["seconds"],
         "lengths": lengths,
-        "loss": event["metrics"]["policy.loss"],
-        "grad_norm": event["metrics"]["policy.grad_norm"],
+        "loss": event["metrics"][f"{trained}.loss"],
+        "grad_norm": event["metrics"][f"{trained}.grad_norm"],
     }

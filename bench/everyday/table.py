@@ -46,7 +46,7 @@ def show(comparisons: list[Comparison], limits: Json) -> None:
     for comparison in comparisons:
         if notes := notes_of(comparison, limits):
             print(f"* `{comparison.job.name}`:", *notes)
-    if any(comparison.theirs and comparison.job.trainer == "grpo" for comparison in comparisons):
+    if any(comparison.theirs and comparison.job.has_samplers for comparison in comparisons):
         print("* vLLM is its wheel from PyPI, which has no CPU kernels, with the PyTorch functions of tests/engines.")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from bench.common.measuring import ROOT, Json, Results, RunFailed, expect, scratch
 
-from .checkpoints import write_reward_model
+from .checkpoints import teacher_of, write_reward_model
 from .jobs import BETA, Job
 from .limits import Sizes
 from .processes import run_side
@@ -124,6 +124,8 @@ class Peer:
         with scratch() as folder:
             if self.job.algorithm == "ppo":
                 write_reward_model(self.model, folder / "judge")
+            if self.job.algorithm == "distill":
+                settings = settings | {"teacher": str(teacher_of(self.job, self.model, folder))}
             command = ["env", *map("=".join, variables.items()), python, "-m", "bench.trl_side.everyday"]
             events, peak_gb = run_side([*command, json.dumps(settings), folder], folder / "log")
         return {"steps": [event | {"seconds": event["elapsed"]} for event in events], "peak_gb": peak_gb}

@@ -23,6 +23,8 @@ class Batching:
 
 def samplers_of(job: Job) -> list[Sampler]:
     """TRL's default comes first."""
+    if job.algorithm == "distill":
+        return ["generate", "static cache", "vLLM"]
     return ["generate", "static cache", "continuous batching", "vLLM"] if job.trainer == "grpo" else ["generate"]
 
 
@@ -42,6 +44,8 @@ def untried(job: Job) -> list[str]:
     """The settings that are left out, with their reasons."""
     if job.algorithm == "ppo":
         return ["vLLM, continuous batching and packing (the PPO trainer has none of them)"]
+    if job.algorithm == "distill":
+        return ["continuous batching and packing (the distillation trainer has neither)"]
     if job.algorithm == "dpo":
         return ["padding-free (disabled in the DPO trainer)", "larger micro-batches (too much memory)"]
     if job.algorithm == "sft" and job.system:

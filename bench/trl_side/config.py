@@ -42,6 +42,10 @@ class Setup:
     def dpo_config(self, **options: Any) -> Any:
         return trl.DPOConfig(**self.shared_options() | options)
 
+    def distillation_config(self, **options: Any) -> Any:
+        shared = self.shared_options()
+        return trl.DistillationConfig(**shared | {"teacher_model_init_kwargs": shared["model_init_kwargs"]} | options)
+
     def ppo_config(self, **options: Any) -> Any:
         """Needs the TRL of everyday/requirements-ppo.txt, whose PPO trainer takes models that are already loaded."""
         from trl.experimental.ppo import PPOConfig

@@ -38,6 +38,7 @@ class Run:
     # Of each response in each step.
     lengths: list[list[int]]
     folder: Path
+    teacher: str | None
 
     @property
     def setup(self) -> Setup:
@@ -141,6 +142,21 @@ def grpo(run: Run, report: Report) -> Any:
     return trainer
 
 
+def distill(run: Run, report: Report) -> Any:
+    class Trainer(trl.DistillationTrainer):  # type: ignore[misc]
+        def _generate_single_turn(self, *args: Any) -> Any:
+            sample = super()._generate_single_turn
+            with report.time_sampling():
+                return sample_lengths(self, lambda: [sample(*args)], run.lengths[self.state.global_step])[0]
+
+    job = run.job
+    options = set_up_sampler(run.sampler, job) | run.options(job.responses)
+    # A `beta` of 1 is the reverse KL divergence.
+    config = run.setup.distillation_config(max_completion_length=job.limit, beta=1.0, **options)
+    rows = Dataset.from_list(rows_of(job, run.model))
+    return Trainer(model=str(run.model), teacher_model=run.teacher, args=config, train_dataset=rows)
+
+
 def ppo(run: Run, report: Report) -> Any:
     from trl.experimental.ppo import PPOTrainer, ppo_trainer
 
@@ -218,10 +234,11 @@ def main(settings: Json, folder: Path) -> None:
     torch.set_num_threads(THREADS)
     job = Job(**settings["job"])
     batching = Batching(**settings["batching"])
-    run = Run(job, Path(settings["model"]), settings["sampler"], batching, settings["lengths"], folder)
+    model = Path(settings["model"])
+    run = Run(job, model, settings["sampler"], batching, settings["lengths"], folder, settings.get("teacher"))
 
     report = Report()
-    trainer = {"grpo": grpo, "ppo": ppo, "sft": sft, "dpo": dpo}[job.trainer](run, report)
+    trainer = {"grpo": grpo, "ppo": ppo, "sft": sft, "dpo": dpo, "distill": distill}[job.trainer](run, report)
     if job.algorithm == "ppo":
         run.setup.verify(trainer, trainer.policy_model)
     else:

@@ -17,13 +17,13 @@ VLLM_CACHE_BYTES = 2**29
 
 
 def set_up_sampler(sampler: Sampler, job: Job) -> Json:
-    """Returns the options of GRPOConfig. KV caches are sized for the job: by default they take a share of all memory."""
+    """Returns the trainer's options. KV caches are sized for the job: by default they take a share of all memory."""
     if sampler == "vLLM":
         adapt_vllm_to_cpu()
-        return {
+        correction = {"vllm_importance_sampling_correction": False} if job.trainer == "grpo" else {}
+        return correction | {
             "use_vllm": True,
             "vllm_max_model_length": PROMPT_TOKENS + job.row_tokens,
-            "vllm_importance_sampling_correction": False,
             # vLLM refuses temperatures above 2.
             "generation_kwargs": {"ignore_eos": True, "stop_token_ids": [], "temperature": 1.0, "detokenize": False},
         }
@@ -44,7 +44,7 @@ def sample_lengths(trainer: Any, sample: Callable[[], Any], lengths: list[int]) 
     """Calls `sample`, which is the trainer's `_generate_single_turn`, so that its responses have these lengths."""
     if trainer.use_vllm:
         return sample_with_vllm(trainer.vllm_generation.llm, sample, lengths)
-    if trainer.use_transformers_continuous_batching:
+    if getattr(trainer, "use_transformers_continuous_batching", False):
         return sample_continuously(sample, lengths)
 
     # `generate` computes every row until the last has ended, so truncating afterwards is the same work.
