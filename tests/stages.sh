@@ -107,6 +107,7 @@ long_bench() {
     bench/reallocation --smoke
     bench/check --smoke
     bench/agents --smoke
+    bench/mixtures --smoke
 }
 
 long_site() {
