@@ -14,6 +14,10 @@ POLICY = "policy"
 MESSAGE_LENGTH = 1500
 
 
+class ConfigurationError(Exception):
+    """A mistake in the program's arguments. It stops the run, whatever `otherwise` says."""
+
+
 class RolloutError(Exception):
     """An error that verifiers has recorded. By its HTTP status, a run recognizes the outage of a server such as a judge."""
 
@@ -24,10 +28,15 @@ class RolloutError(Exception):
 
 async def run(index: int, env: dict[str, Any]) -> dict[str, float]:
     """Plays the task at `index` of a taskset. `env` is the `[env]` table of verifiers' configuration."""
-    environment = vf.load_environment(vf.resolve_env_config(env))
+    try:
+        config = vf.resolve_env_config(env)
+    except ValueError as error:
+        raise ConfigurationError(f"verifiers refuses `env`: {error}") from None
+
+    environment = vf.load_environment(config)
     task = next(itertools.islice(environment.taskset, index, None), None)
     if task is None:
-        raise IndexError(f"the taskset `{environment.config.taskset.id}` has no task at index {index}")
+        raise ConfigurationError(f"the taskset `{config.taskset.id}` has no task at index {index}; shorten the `range`")
 
     client = vf.EvalClientConfig(base_url=os.environ["OPENAI_BASE_URL"], api_key_var="OPENAI_API_KEY")
     async with environment.serving():

@@ -49,12 +49,27 @@ def verifiers_errors(scene):
     settings = ["batch=1", "group=2", "steps=1", "solver.otherwise=-3"]
     scene.policy.play(["5"], ["crash"])
     Path("broken").touch()
-    run = scene.start("taskset.rlhf", *settings, f"solver.timeout={scene.limit(5)}").wait(1, "the task cannot be set up")
+    run = scene.start("taskset.rlhf", *settings, f"solver.timeout={scene.limit(5)}").wait(
+        1, "the task cannot be set up"
+    )
     assert "R403" in run.said() and not scene.has_trained()
 
     Path("broken").unlink()
     run = scene.start("taskset.rlhf", *settings).wait(0, "the reward has crashed")
     assert (run.curve("reward"), run.curve("solver/failed")) == ([(1.5 - 3) / 2], [0.5]), run.said()
+
+
+def verifiers_mistakes(scene):
+    prepare(scene)
+    scene.policy.play(["5"])
+    edit("taskset.rlhf", "range(2)", "range(3)")
+    scene.start("taskset.rlhf", "batch=3", "group=2").wait(1, "has no task at index 2")
+    assert not scene.has_trained()
+
+    shutil.rmtree("out", ignore_errors=True)
+    edit("taskset.rlhf", "harness:", "harnes:")
+    scene.start("taskset.rlhf", "group=2").wait(1, "verifiers refuses `env`")
+    assert not scene.has_trained()
 
 
 def start_harbor(scene, *settings):
@@ -97,4 +112,4 @@ def harbor_docker(scene):
     assert "R403" in run.said() and not scene.has_trained()
 
 
-SCENARIOS = [verifiers, verifiers_errors, harbor, harbor_docker]
+SCENARIOS = [verifiers, verifiers_errors, verifiers_mistakes, harbor, harbor_docker]

@@ -175,7 +175,7 @@ def cause_of(error: BaseException) -> str:
     """The `Cause` of `cause.rs`, decided by the innermost exception of the chain that has a known one."""
     if received_signals:
         return "transient"
-    if is_installation_error(error):
+    if is_installation_error(error) or is_configuration_error(error):
         return "installation"
 
     chain = exception_chain(error)
@@ -244,6 +244,11 @@ def is_from_response(error: BaseException) -> bool:
     """Whether code that `exec` or `eval` ran has raised it. A response's own connections say nothing about a sandbox."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     return any(frame.f_code.co_filename == "<string>" for frame in frames)
+
+
+def is_configuration_error(error: BaseException) -> bool:
+    """Whether a module of the standard library has refused the arguments that the program gives it."""
+    return type(error).__name__ == "ConfigurationError" and type(error).__module__.startswith("std.")
 
 
 def is_installation_error(error: BaseException) -> bool:
