@@ -4,6 +4,7 @@ import contextlib
 import os
 import select
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -91,6 +92,16 @@ def inside(scene):
     assert "links: agents-guest lo." in seen and "OPENAI_BASE_URL=http://10.200.0.1:" in seen
 
 
+def limits(scene):
+    """The model fixes the code, and never says that it has finished."""
+    scene.policy.play(FIX[:1])
+    with network_namespace():
+        for task in ("fix.rlhf", "inside.rlhf"):
+            run = scene.start(task, "group=2", "steps=1", "coder.turns=2").wait()
+            assert (run.curve("reward"), run.curve("coder/failed")) == ([1], [0]), run.said()
+            shutil.rmtree(run.out)
+
+
 def break_bubblewrap(condition):
     """Makes the real bubblewrap fail at a missing mount, in the calls whose number `$n` meets a condition."""
     calls = shlex.quote(str(Path("calls").absolute()))
@@ -169,4 +180,4 @@ def stops(scene):
         assert_nothing_is_left()
 
 
-SCENARIOS = [harness, inside, outage, outage_inside, unreachable, docker, stops]
+SCENARIOS = [harness, inside, limits, outage, outage_inside, unreachable, docker, stops]
