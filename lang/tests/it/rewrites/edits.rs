@@ -124,7 +124,7 @@ impl Original {
 
     /// `x + y` becomes `extracted(x, y)`.
     fn extract_function(&self, random: &mut Random) -> Option<Run> {
-        // A function is pure, and cannot call a verb (functions.md).
+        // A function is pure, and cannot call a verb (values.md).
         let expr = self.choose_value(random).filter(|expr| !self.calls_verb(expr))?;
         // An axis that a function introduces is local to it.
         if calls(expr, "reward_parts") || self.is_below_allow(expr.span) {
@@ -220,7 +220,7 @@ impl Original {
         let typed = expressions(self.file()).into_iter().filter_map(|expr| Some((self.type_of(expr)?, expr)));
         // Axes and models are no values.
         let mut values = Vec::from_iter(typed.filter(|(ty, _)| !["axis", "axes", "model"].contains(&&**ty)));
-        // `append` takes a rollout by the name of its call (pools.md).
+        // `append` takes a rollout by the name of its call (state.md).
         for statement in
             statements(self.file()).iter().filter(|statement| matches!(statement.kind, StmtKind::Next { .. }))
         {
