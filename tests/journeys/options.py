@@ -35,4 +35,4 @@ def check_options() -> int:
 
 
 def program_with_margins() -> str:
-    return PAGE.read_text().split("```rlhf\n")[1].partition("```")[0]
+    return PAGE.read_text().partition("\n### Margins\n")[2].split("```rlhf\n")[1].partition("```")[0]

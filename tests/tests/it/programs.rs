@@ -167,12 +167,12 @@ fn own_task_tutorial_trains_as_written() {
     }
 }
 
-const PORTS: &str = include_str!("../../../docs/start/from-trl-and-verl.md");
+const PORTS: &str = include_str!("../../../docs/reference/trl-options.md");
 
 /// Trains the port that names this checkpoint on the tiny model, with each of its `sizes` replaced by a smaller one.
 fn train_port(scene: &Scene, checkpoint: &str, sizes: &[(&str, &str)], sources: &[&str]) {
     let ports = blocks(PORTS, "rlhf");
-    assert_eq!(ports.len(), 3, "each port needs a test");
+    assert_eq!(ports.len(), 4, "each port needs a test; tests/journeys runs the program with margins");
     let port = ports.into_iter().find(|port| port.contains(checkpoint)).expect("a port names the checkpoint");
     let mut program = port.replace(checkpoint, "./model");
     for &(large, small) in sizes {
