@@ -1,4 +1,4 @@
-"""Trains shipped programs with their defaults on several seeds, for the tables of docs/results/curves.md.
+"""Trains shipped programs with their defaults on several seeds, for the tables of docs/results/learning.md.
 
 Each program is a sweep in DIR/NAME, so the script continues where it was interrupted. The bands of each sweep are written to
 docs/results/curves/NAME.svg. Programs that start from other runs read the first seed of `sft` and of `reward`.

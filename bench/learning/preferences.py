@@ -1,4 +1,4 @@
-"""Measures whether training on preferences gives more correct answers, for two tables of docs/results/curves.md.
+"""Measures whether training on preferences gives more correct answers, for two tables of docs/results/learning.md.
 
 `dpo` trains on 300 pairs of a correct and a wrong sum. `ppo` runs `sft`, `reward` and `ppo` in that order. Every policy is
 judged on the 64 held-out sums. Runs that are complete in DIR are read instead of done again.

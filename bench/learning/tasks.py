@@ -1,4 +1,4 @@
-"""Trains the shipped programs on public tasks with three seeds each, for the table of docs/results/tasks.md.
+"""Trains the shipped programs on public tasks with three seeds each, for a table of docs/results/learning.md.
 
 Runs that are complete in DIR/NAME are read instead of done again. The exit code is 1 if a gain is at most three
 standard errors.
