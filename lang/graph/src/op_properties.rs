@@ -16,6 +16,8 @@ pub struct ReduceProperties {
     pub takes_vocabulary: bool,
     /// Whether the reduction of a single number is that number. Otherwise a value without axes is refused.
     pub keeps_scalar: bool,
+    /// Whether its derivative can be infinite for finite elements, as that of a square root is at 0.
+    pub has_singular_gradient: bool,
 }
 
 impl Reduce {
@@ -27,11 +29,13 @@ impl Reduce {
             takes_key: true,
             takes_vocabulary: false,
             keeps_scalar: false,
+            has_singular_gradient: false,
         };
         let keeping = ReduceProperties { keeps_scalar: true, ..plain };
         match self {
             Reduce::Mean | Reduce::Sum => ReduceProperties { is_linear: true, takes_vocabulary: true, ..keeping },
-            Reduce::Std | Reduce::Var => ReduceProperties { is_spread: true, ..plain },
+            Reduce::Std => ReduceProperties { is_spread: true, has_singular_gradient: true, ..plain },
+            Reduce::Var => ReduceProperties { is_spread: true, ..plain },
             Reduce::Min | Reduce::Max => ReduceProperties { takes_vocabulary: true, ..keeping },
             Reduce::Any | Reduce::All => ReduceProperties { has_gradient: false, ..keeping },
             Reduce::Count => ReduceProperties { has_gradient: false, ..plain },

@@ -155,7 +155,8 @@ impl<'a> Demand<'a> {
             Op::Unary(Unary::Log) if is_positive(args[0]) => false,
             Op::Binary(Binary::Div | Binary::Rem) => position == 1,
             Op::Binary(Binary::Pow) => !matches!(graph.expr(args[1]).op, Op::Number(n) if n >= 1.0 && n.fract() == 0.0),
-            Op::Unary(Unary::Log | Unary::Log1p | Unary::Sqrt) | Op::Reduce { op: Reduce::Std, .. } => true,
+            Op::Unary(Unary::Log | Unary::Log1p | Unary::Sqrt) => true,
+            Op::Reduce { op, .. } => op.properties().has_singular_gradient,
             Op::Unary(Unary::Exp) => graph.unfolded(args[0]).into_iter().any(is_unknown_sum),
             _ => false,
         }
