@@ -87,16 +87,22 @@ fn code_words(pages: &[Page]) -> BTreeSet<String> {
 
 /// The built-in names of some chapters that no page has in code.
 fn unmentioned(chapters: &[Chapter], pages: &[Page]) -> Vec<String> {
-    let calls = entries().iter().filter(|e| chapters.contains(&e.chapter));
-    let names: Vec<&str> = calls.map(|e| e.name.trim_start_matches('.')).collect();
-    assert!(names.len() > 10, "{} names", names.len());
-
     let words = code_words(pages);
-    names.into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect()
+    builtin_names(chapters).into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect()
+}
+
+fn builtin_names(chapters: &[Chapter]) -> Vec<&'static str> {
+    let calls = entries().iter().filter(|e| chapters.contains(&e.chapter));
+    calls.map(|e| e.name.trim_start_matches('.')).collect()
 }
 
 #[test]
 fn manual_mentions_every_builtin() {
+    for (chapters, fewest) in [(&[Chapter::Verb, Chapter::Source][..], 10), (&[Chapter::Operator][..], 50)] {
+        let count = builtin_names(chapters).len();
+        assert!(count > fewest, "{count} names");
+    }
+
     assert_none("verbs and sources that the manual lacks", &unmentioned(&[Chapter::Verb, Chapter::Source], &pages()));
 
     // Other pages use words such as `norm` in another sense.
