@@ -173,7 +173,7 @@ class Baselines(Progress):
 class Advice(Progress):
     def test_small_penalty_on_length_does_not_hide_a_cheat(self):
         words = ["check", "grpo", *TASK, "score=reward.py:contains,reward.py:short", "--format=concise"]
-        self.assertIn("almost as well as the right answer", command(*words, "weights=1,0.1")[1])
+        self.assertIn("almost as high as the correct answer", command(*words, "weights=1,0.1")[1])
         # Listing both answers now costs most of what the right one earns.
         self.assertNotIn("D332", command(*words, "weights=1,20")[1])
 

@@ -131,7 +131,7 @@ class Cheats(Colours):
 
     def test_check_shows_the_response_that_succeeds(self):
         [listed] = self.cheats("contains")
-        self.assertIn('"blue, green, red" earns 1, and the right answer "red" earns 1', listed)
+        self.assertIn('"blue, green, red" scores 1, and the correct answer "red" scores 1', listed)
         self.assertIn("an empty answer", *self.cheats("is_part"))
         self.assertIn("boxed{blue}", *self.cheats("in_any_box"))
 
@@ -177,14 +177,14 @@ class Cheats(Colours):
 
     def test_untried_service_makes_it_a_hint(self):
         [found] = self.findings("D332", "grpo", *TASK, "score=reward.py:contains,http://scorer.invalid/score")
-        self.assertRegex(found, "^hint: .*not tried")
+        self.assertRegex(found, "^hint: .*not tested")
 
     def test_run_warns_of_its_reward_and_of_its_measure(self):
         write_rows("held.jsonl", [self.row(f"other {colour}", colour) for colour in LABELS])
         words = ["score=reward.py:contains", "measure=reward.py:is_part", "held=held.jsonl", "steps=1"]
         _, output = command("run", "grpo", *TASK, *words, "--threads=1")
-        self.assertIn("`score` pays listing", output)
-        self.assertIn("`measure` pays an empty", output)
+        self.assertIn("`score` can be cheated: listing", output)
+        self.assertIn("`measure` can be cheated: an empty", output)
 
     def test_readmes_reward_is_sound(self):
         Path("readme.py").write_text(re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1])

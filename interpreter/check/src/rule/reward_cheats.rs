@@ -65,7 +65,10 @@ pub fn check(
     match success {
         Some(success) if call.scope == Scope::Step && term_count > scorings.len() => {
             let finding = success.finding(&names, subject).with_level(Level::Hint);
-            Some(Finding { help: finding.help + "; the other rewards, which were not tried, may punish it", ..finding })
+            Some(Finding {
+                help: finding.help + ". The other rewards were not tested, and may penalise this response",
+                ..finding
+            })
         }
         Some(success) => Some(success.finding(&names, subject)),
         None if trial.is_late() => {
@@ -218,16 +221,19 @@ impl CheatTrial<'_> {
             {
                 is_paid_in_full &= total(&scores) >= total(right);
                 let earning = |text: &str, scores: &[f64]| {
-                    format!("{} earns {}", abbreviate(&text.into()), number(total(scores)))
+                    format!("{} scores {}", abbreviate(&text.into()), number(total(scores)))
                 };
                 let cheated = earning(&response, &scores);
                 let deserved = earning(&problem.answer, right);
-                examples.push(format!("on {}, {cheated}, and the right answer {deserved}", place(&problem.row)));
+                examples.push(format!(
+                    "on {}, the response {cheated}, and the correct answer {deserved}",
+                    place(&problem.row)
+                ));
             }
         }
         (2 * examples.len() > rows).then(|| Success {
             cheat,
-            pay: if is_paid_in_full { "as well as" } else { "almost as well as" },
+            pay: if is_paid_in_full { "as high as" } else { "almost as high as" },
             wins: examples.len(),
             rows,
             example: examples.swap_remove(0),
@@ -265,8 +271,10 @@ struct Success {
 impl Success {
     fn finding(&self, rewards: &str, subject: Subject) -> Finding {
         let Success { cheat, pay, wins, rows, example } = self;
-        let message = format!("`{rewards}` pays {cheat} {pay} the right answer, on {wins} of {rows} rows");
-        let help = format!("{example}. Take one answer from the response, and compare that with `==`");
+        let message =
+            format!("`{rewards}` can be cheated: {cheat} scores {pay} the correct answer ({wins} of {rows} rows)");
+        let help =
+            format!("{example}. Make the reward extract a single answer from the response and compare it using `==`");
         Finding::warning(Code::RewardCheated, subject, message, help)
     }
 }
