@@ -391,12 +391,12 @@ class Stages(Scene):
     def test_leak_is_found_by_the_prompt_and_not_by_a_shared_greeting(self):
         write_rows("held.jsonl", [row | {"chosen": "other"} for row in rows(26)[22:]])
         words = ["base=./model", "limit=99", "held=held.jsonl"]
-        self.assertIn("2 of 4 rows", succeed("check", "dpo", "pairs=pairs.jsonl", *words))
+        self.assertIn("2 of 4 held-out rows", succeed("check", "dpo", "pairs=pairs.jsonl", *words))
 
         chats = [{"messages": conversation("hi", "yes?", f"q{n}", "a")} for n in range(12)]
         write_rows("demos.jsonl", chats[:8])
         write_rows("held.jsonl", chats[7:])
-        self.assertIn("1 of 5 rows", succeed("check", "sft", "demos=demos.jsonl", *words))
+        self.assertIn("1 of 5 held-out rows", succeed("check", "sft", "demos=demos.jsonl", *words))
 
 
 if __name__ == "__main__":

@@ -193,13 +193,13 @@ class Preparation(Scene):
         write_rows("rows.jsonl", rows)
         write_rows("held.jsonl", [{"messages": conversation(*row.values())} for row in rows[:1] + rows[-3:]])
         words = ["sft", *SMALL, "demos=rows.jsonl", "held=held.jsonl"]
-        self.assertIn("at least 1 of 4 rows", succeed("check", *words))
+        self.assertIn("at least 1 of 4 held-out rows", succeed("check", *words))
 
         output = succeed("run", *words, "--iterations=0")
-        self.assertEqual(re.findall(r"\d of 4 rows of", output), ["4 of 4 rows of"])
+        self.assertEqual(re.findall(r"\d of 4 held-out", output), ["4 of 4 held-out"])
         self.assertIn("the first is row 701", output)
         output = succeed("run", *words, "skip_long=true", "--iterations=0")
-        self.assertIn("1 of 4 rows of", output)
+        self.assertIn("1 of 4 held-out rows", output)
         self.assertNotIn("prompt is empty", output)
 
     def test_shared_greeting_does_not_distort_the_share(self):

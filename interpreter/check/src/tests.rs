@@ -264,7 +264,7 @@ fn eval_overlap_check_counts_evaluation_rows_that_are_trained_on() {
     assert_eq!(codes(&diagnostics), ["M118"]);
     assert_eq!(
         diagnostics[0].message,
-        "3 of 5 rows of `held.jsonl` have a prompt that is also in `rows.jsonl`, which the step trains on"
+        "3 of 5 held-out rows (`held.jsonl`) have a prompt that is also in the training data (`rows.jsonl`)"
     );
     assert!(diagnostics[0].help.as_ref().is_some_and(|h| h.contains("row 1")));
     let span = diagnostics[0].span().expect("a place");

@@ -161,17 +161,24 @@ impl<'a> Overlap<'a> {
         let train = self.train.data;
         let bound = if seen[self.train.index].is_complete { "" } else { "at least " };
         let qualifier = if seen[self.test.index].is_complete { "" } else { "the first " };
+        let with_split = |data: &Data| match &data.split {
+            Some(split) => format!("{}:{split}", data.path),
+            None => data.path.clone(),
+        };
         let message = format!(
-            "{bound}{} of {qualifier}{} rows of `{}` have a prompt that is also in `{}`, which the step trains on",
+            "{bound}{} of {qualifier}{} held-out rows (`{}`) have a prompt that is also in the training data (`{}`)",
             leaked.len(),
             self.held_out.len(),
-            test.path,
-            train.path
+            with_split(test),
+            with_split(train)
         );
         Some(
             Diagnostic::warning(Code::TrainTestOverlap, test.path_span, message)
                 .label(train.path_span, "trained on")
-                .help(format!("the first is {}; leave them out of one of the files", first.describe(&test.path))),
+                .help(format!(
+                    "the first is {}; remove these rows from either the held-out data or the training data",
+                    first.describe(&test.path)
+                )),
         )
     }
 
