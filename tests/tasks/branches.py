@@ -70,7 +70,7 @@ class Changes(Scene):
         Path("b.rlhf").write_text(VISITS.format(batch=2, condition="where id >= 0", shuffle="false", stale=""))
         samples = self.train("a.rlhf", "--iterations=2", out="a").samples
         output = succeed("run", "b.rlhf", "--from=a", "--iterations=4", "--out=b")
-        self.assertRegex(output, "at most 4 of 24 rows of `\\w+`, in 2 iterations of 2 after iteration 2")
+        self.assertRegex(output, "at most 4 of 24 rows of `\\w+`, in 2 iterations of 2 rows after iteration 2")
         succeed("run", "--resume=b")
 
         prompts = [sample["prompt"] for sample in samples + rlhf.load_run("b").samples]

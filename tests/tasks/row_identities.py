@@ -166,7 +166,7 @@ class Preparation(Scene):
             "rows.jsonl", [{"prompt": f"q{n}", "completion": "a b" * (30 if n % 100 else 1)} for n in range(1000)]
         )
         words = ["run", "sft", *SMALL, "demos=rows.jsonl", "skip_long=true", "--threads=1"]
-        expected = "8 of 1000 rows of `demos`, in 2 iterations of 4; 990 skipped under `skip_long=true`"
+        expected = "8 of 1000 rows of `demos`, in 2 iterations of 4 rows; 990 skipped under `skip_long=true`"
         self.assertIn(expected, succeed(*words, "--ranks=2"))
 
         [cached] = Path(os.environ["RLHF_CACHE"], "rows").iterdir()

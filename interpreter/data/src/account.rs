@@ -195,7 +195,7 @@ impl DataUse {
             || self.ignored_parts.iter().any(|part| !training.ignored_parts.contains(part))
     }
 
-    /// The end of a status line: ``; read as Alpaca, from `instruction`, `output`; ignored: `id` ``.
+    /// The end of a status line: ``; format: Alpaca; columns read: `instruction`, `output`; ignored: `id` ``.
     pub fn clauses(&self) -> String {
         let quoted = |name: &String| format!("`{}`", name.escape_debug());
         let ignored_name =
@@ -205,11 +205,15 @@ impl DataUse {
 
         let mut text = String::new();
         if !self.form.is_empty() {
-            text += &format!("; read as {}, from {}", self.form, listed(self.columns.iter().map(quoted).collect()));
+            text += &format!(
+                "; format: {}; columns read: {}",
+                self.form,
+                listed(self.columns.iter().map(quoted).collect())
+            );
         }
         for (title, names) in [
             ("ignored", Vec::from_iter(unused.map(ignored_name).chain(self.ignored_parts.iter().cloned()))),
-            ("ignored unless a reward takes them", offered.map(ignored_name).collect()),
+            ("ignored unless a reward function asks for them", offered.map(ignored_name).collect()),
         ] {
             if !names.is_empty() {
                 text += &format!("; {title}: {}", listed(names));

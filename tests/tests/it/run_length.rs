@@ -49,8 +49,8 @@ fn assert_says(output: &str, text: &str) {
 fn reported_row_count_equals_the_distinct_rows_of_the_samples() {
     let scene = scene(&[]);
     for (run, params, reason) in [
-        ("short", "steps=1", "an epoch would take 3"),
-        ("remainder", "batch=4", "an epoch leaves out 2 rows"),
+        ("short", "steps=1", "a full epoch would take 3 iterations"),
+        ("remainder", "batch=4", "each epoch drops an incomplete batch of 2 rows"),
         ("twice", "batch=4 epochs=2", "in 2 iterations of 4"),
     ] {
         let output = train(&scene, &format!("p.rlhf {params} --out {run}"));

@@ -35,7 +35,7 @@ fn run_reports_ignored_fields_of_late_rows_and_shows_the_first_row() {
 
     let ran = scene.train(&["sft", "demos=rows.jsonl", "base=./model", "limit=16", "steps=2", "--out", "run"]);
     assert!(
-        ran.out.contains("read as messages, from `messages`; ignored: `source`, `messages[].weight`\n"),
+        ran.out.contains("format: messages; columns read: `messages`; ignored: `source`, `messages[].weight`\n"),
         "{}",
         ran.out
     );

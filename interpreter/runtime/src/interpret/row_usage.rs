@@ -208,7 +208,7 @@ impl Schedule<'_> {
         graph.loads(Scope::Step).filter(|(data, ..)| self.setup.rank == 0 && graph.pool(*data).is_none()).collect()
     }
 
-    /// The status line about a dataset at the start, such as "data  80 of 100 rows of `train`, in 10 iterations of 8".
+    /// The status line about a dataset at the start, such as "data  80 of 100 rows of `train`, in 10 iterations of 8 rows".
     fn planned_rows(&self, load @ (data, axis, _): Load, done: usize) -> String {
         let table = &self.setup.tables[data.0 as usize];
         let epochs = &self.setup.epochs[&data];
@@ -226,7 +226,8 @@ impl Schedule<'_> {
         };
         let bound = if is_upper_bound { "at most " } else { "" };
         let share = self.share_of_rows(data, used);
-        let mut text = format!("data  {bound}{share}, in {} of {batch}", count(iterations, "iteration"));
+        let mut text =
+            format!("data  {bound}{share}, in {} of {}", count(iterations, "iteration"), count(batch, "row"));
         if uncounted > 0 {
             text += &format!(" after iteration {done}");
         }
@@ -252,9 +253,9 @@ impl Schedule<'_> {
                 text += &format!(", and it leaves out {}, too few for a batch", unused % batch);
             }
         } else if self.setup.last < epoch {
-            text += &format!("; an epoch would take {epoch}");
+            text += &format!("; a full epoch would take {}", count(epoch, "iteration"));
         } else if epoch > 0 && remainder > 0 && epochs.shares.is_none() && (used < rows || !is_upper_bound) {
-            text += &format!("; an epoch leaves out {}, too few for a batch", count(remainder, "row"));
+            text += &format!("; each epoch drops an incomplete batch of {}", count(remainder, "row"));
         }
         text
     }
