@@ -142,7 +142,7 @@ class Baselines(Progress):
         last = [row for row in rlhf.load_run("run").eval_rows if row["iteration"] == 60 and "held_measure" in row]
         [answer] = {row["response"] for row in last}
         self.assertRegex(output, f'baseline +no better than a constant answer: 40 of 40 .* "{answer}"')
-        self.assertIn(f"(answer: {answer}; better in", output)
+        self.assertIn(f"(answer: {answer}; the metric is better on", output)
         self.assertEqual([code for code, _ in self.warnings()], ["R431"])
 
     def test_one_answer_is_noticed_whichever_way_the_measure_reads_its_column(self):

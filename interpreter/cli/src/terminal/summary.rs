@@ -111,7 +111,10 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         rows.push(("next", format!("rlhf report {quoted}")));
     }
     for (path, share) in &run.losses_in_bf16 {
-        let reason = format!("loading the f32 model in bf16 rounds away {:.0} % of its change", 100.0 * share);
+        let reason = format!(
+            "without this, loading the f32 model in bf16 loses {:.0} % of the weight changes to rounding",
+            100.0 * share
+        );
         rows.push(("for bf16", format!("rlhf export {} DIR  ({reason})", shell::quoted(path))));
     }
     if dir.join(RESUME).exists() {

@@ -23,7 +23,7 @@ impl HeldOut {
             caveats.push((
                 "baseline",
                 format!(
-                    "the constant answer \"{}\" would score {} in {name}; the model's {} is not clearly better",
+                    "always answering \"{}\" would score {} in {name}; the model scores {}, which is not clearly better",
                     on_one_line(text),
                     metric(*score),
                     metric(*model_score)

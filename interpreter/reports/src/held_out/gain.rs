@@ -164,9 +164,9 @@ impl Gain {
     pub fn caveat(&self) -> &'static str {
         match self.has_too_few_prompts {
             true if self.prompts as f64 >= MIN_PROMPTS => {
-                "; too few prompts carry most of the weight to trust the error"
+                "; the standard error is unreliable, because most of the weight is on too few prompts"
             }
-            true => "; too few prompts to tell",
+            true => "; too few prompts to tell whether the change is real",
             false => "",
         }
     }

@@ -211,7 +211,7 @@ fn by_change(direction: Option<Direction>, mut pairs: Vec<Pair>) -> Vec<Examples
     pairs.sort_by(|a, b| b.change().abs().total_cmp(&a.change().abs()));
     let rose = |title| Examples::of(title, pairs.iter().filter(|p| p.change() > 0.0).map(|p| &p.rows[..]));
     let fell = |title| Examples::of(title, pairs.iter().filter(|p| p.change() < 0.0).map(|p| &p.rows[..]));
-    let same = Examples::of("Same value", pairs.iter().filter(|p| p.change() == 0.0).map(|p| &p.rows[..]));
+    let same = Examples::of("Unchanged", pairs.iter().filter(|p| p.change() == 0.0).map(|p| &p.rows[..]));
 
     match direction {
         Some(Direction::HigherIsBetter) => vec![rose("Better"), fell("Worse"), same],

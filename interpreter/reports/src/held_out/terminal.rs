@@ -57,7 +57,11 @@ fn first_changed_response(group: &Examples) -> Option<Vec<(&'static str, String)
             after.prompt.as_array().and_then(|messages| messages.last()?.get("content")).unwrap_or(&after.prompt);
         let mut prompt = on_one_line(&question.as_str().map_or_else(|| question.to_string(), String::from));
         let cells = later.columns.iter().map(|(name, cell)| format!("{}: {}", on_one_line(name), on_one_line(cell)));
-        let kind = format!("{} in {}", group.title.to_lowercase(), count(group.total, "prompt"));
+        let kind = format!(
+            "the metric is {} on {}, including this one",
+            group.title.to_lowercase(),
+            count(group.total, "prompt")
+        );
         prompt += &format!("  ({})", Vec::from_iter(cells.chain([kind])).join("; "));
         Some(vec![
             ("prompt", prompt),
