@@ -149,7 +149,7 @@ class Rewards(Case):
         self.assertEqual(reward(PROGRAM, rows=ROWS, mark=lambda response, prompt: len(prompt)), 5)
 
     def test_missing_or_ambiguous_column_is_refused_before_the_run(self):
-        self.assert_refused("(?s)takes `levl`.*similar one: `level`", score=lambda response, levl: 0)
+        self.assert_refused("(?s)has a parameter `levl`.*similar one: `level`", score=lambda response, levl: 0)
         self.assert_refused("`held` has no such column", score=lambda response, level: 0, held=[{"prompt": "a"}])
         self.assert_refused("`prompt` of `score` could mean", score=lambda prompt, level: 0)
         self.assert_refused("takes `levle`", score=lambda response, levle=0: 0)

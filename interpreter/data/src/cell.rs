@@ -85,7 +85,7 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
     // The declaration may be in a shipped task or program, so suggest a setting instead of an edit.
     if crate::is_declared_outside_program(column) || data.options.trl.is_some() {
         let mapping = advice::mapping(data, column, near.unwrap_or("NAME"));
-        return error.help(format!("{similar}{mapping} reads it from another column"));
+        return error.help(format!("{similar}to use another column instead, pass {mapping}"));
     }
     let source = near.unwrap_or("its name");
     error.help(format!("{similar}to read a column under another name, write `{name}: {elem} from \"{source}\"`"))

@@ -56,8 +56,8 @@ pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
         return None;
     }
 
-    let message = "without `score=`, a response is right if its last number is that of the column `answer`";
-    let help = "name a reward, as in `score=reward.py:score`; `score=task` keeps this one";
+    let message = "without `score=`, the default reward compares a response's last number with the column `answer`";
+    let help = "pass your own reward, as in `score=reward.py:score`, or pass `score=task` to keep the default";
     Some(Diagnostic::warning(Code::RewardNeverPositive, prompts.span, message).help(help))
 }
 

@@ -70,14 +70,14 @@ impl RewardWorkers {
         }
 
         let missing = |parameter: &str| {
-            let message = format!("`{reward}` takes `{parameter}`, and `{data}` has no such column");
+            let message = format!("`{reward}` has a parameter `{parameter}`, but `{data}` has no such column");
             let listed = Vec::from_iter(names.iter().take(MAX_LISTED).cloned()).join("`, `");
             error(
                 message,
                 match alike(parameter, names.iter().map(String::as_str)) {
                     Some(near) => format!("a similar one: `{near}`"),
                     None => format!(
-                        "it has `{listed}`; rename the parameter, or map a column to it with `DATA.{parameter}=NAME`"
+                        "the columns are `{listed}`; rename the parameter to one of these, or pass `DATA.{parameter}=NAME` to fill it from the column NAME"
                     ),
                 },
             )

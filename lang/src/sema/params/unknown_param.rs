@@ -125,10 +125,13 @@ impl Sema<'_> {
             return format!("similar: `{}`", declaration(similar));
         }
 
-        let mut help =
-            if names.is_empty() { "it has none".into() } else { format!("its parameters are {}", names.join(", ")) };
+        let mut help = if names.is_empty() {
+            "the program has no parameters".into()
+        } else {
+            format!("the program's parameters are {}", names.join(", "))
+        };
         if !sources.is_empty() {
-            help += &format!("; the sources that can be replaced are {}", sources.join(", "));
+            help += &format!("; you can also replace these datasets, rewards or environments: {}", sources.join(", "));
         }
         help
     }
