@@ -326,8 +326,8 @@ impl Tally {
     pub fn more(&self) -> String {
         match self.count {
             0 | 1 => String::new(),
-            2 => ", and in 1 more row".into(),
-            n => format!(", and in {} more rows", n - 1),
+            2 => " (also in 1 more row)".into(),
+            n => format!(" (also in {} more rows)", n - 1),
         }
     }
 }

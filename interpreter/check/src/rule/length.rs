@@ -201,15 +201,15 @@ impl LengthStats {
         let room = encoder.positions.map(|positions| positions.saturating_sub(longest.prompt));
         let remedy = match room.filter(|room| *room < longest.response) {
             Some(room) => format!("the model's context has room for {room}, so split such texts into several rows"),
-            None => format!("{} avoids truncation", call.limit_of(longest.response)),
+            None => format!("use {} to avoid truncation", call.limit_of(longest.response)),
         };
-        let mut help = format!("the longest has {}, including its end token: {remedy}", longest.response);
+        let mut help = format!("the longest has {} tokens, including the end token; {remedy}", longest.response);
         let leaves_rows = self.truncated.count < self.responses;
         if call.has_length_settings && call.scope == Scope::Step && leaves_rows {
-            help += "; `skip_long=true` leaves such rows out";
+            help += "; to skip these rows instead, pass `skip_long=true`";
         }
         if !encoder.complete {
-            help += "; `check --all-rows` measures the later rows too";
+            help += "; to measure the remaining rows too, run `rlhf check --all-rows`";
         }
 
         let place = Subject::Limit(encoder.index);

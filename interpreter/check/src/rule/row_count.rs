@@ -19,8 +19,8 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
     let (batch, span) = batch(graph, index).filter(|_| !is_part_of_mixture(graph, index))?;
     let rows = rlhf_data::count(count);
     let is_param = graph.params.iter().any(|param| param.name == "batch" && param.value.number() == Some(batch as f64));
-    let setting = if is_param { format!(": `batch={count}`") } else { String::new() };
-    let help = format!("add rows, or take at most {count} at a time{setting}");
+    let setting = if is_param { format!(", as in `batch={count}`") } else { String::new() };
+    let help = format!("add rows, or reduce the batch size to at most {count}{setting}");
 
     let is_trained_on = graph.loads(Scope::Step).any(|(loaded, ..)| loaded.0 as usize == index);
     if count < batch && kept > 0 && is_trained_on && matches!(graph.schedule, Schedule::Epochs(_)) {

@@ -96,7 +96,7 @@ impl Window {
             Some(setting) => Vec::from_iter(tasks.iter().map(|task| name_in_mixture(task, &setting))).join(" "),
         };
         let help = format!(
-            "raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some. `rlhf run --from RUN` continues with such a change"
+            "raise the limit, as in `{setting}`, or ask for shorter responses in the prompt. You can read some of the responses in samples.jsonl. To continue this run with the change, use `rlhf run --from RUN`"
         );
 
         let warning = Fault::code(Code::ResponsesTruncated, message).help(help);
