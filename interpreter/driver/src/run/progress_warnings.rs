@@ -139,7 +139,7 @@ impl ProgressWarnings {
     }
 
     fn constant_scorer_advice(&self, spread: &RewardSpread) -> String {
-        let advice = "it teaches nothing; compare the format that it expects with the responses in samples.jsonl";
+        let advice = "a constant reward teaches the model nothing; check that the responses in samples.jsonl have the format that the reward expects";
         if spread.highest > 0.0 || self.graph.trains_on_given_responses() {
             return advice.into();
         }
@@ -155,7 +155,7 @@ impl ProgressWarnings {
             // The constant answer is wrong for some prompts, and gets the lowest reward there.
             self.cold_start_advice(self.latest_rewards().map_or(0.0, |rewards| rewards.lowest))
         };
-        format!("any gain is only that of a constant answer. {remedy}")
+        format!("any gain comes only from giving the same answer every time. {remedy}")
     }
 
     fn latest_rewards(&self) -> Option<RewardSpread> {

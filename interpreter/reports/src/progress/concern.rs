@@ -90,7 +90,7 @@ impl Concern {
             }
             Concern::ConstantScorer { name, spread } => {
                 format!(
-                    "`{name}` never varies between the responses to a prompt, in {} responses so far",
+                    "`{name}` has been constant within every group of responses to a prompt ({} responses so far)",
                     spread.responses
                 )
             }
@@ -127,7 +127,7 @@ impl Stall {
         } else if groups == 0 {
             format!("{period}, nearly all of the {responses} responses got the same reward")
         } else {
-            format!("{period}, the responses got equal rewards for {tied_groups} of {groups} prompts")
+            format!("{period}, {tied_groups} of {groups} prompts had the same reward for all of their responses")
         };
 
         match self.level {
