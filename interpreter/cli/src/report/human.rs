@@ -87,7 +87,7 @@ impl MietteDiagnostic {
         let excerpt = primary_file.map(|file| labeled_excerpt(sources, file, &diagnostic.labels, width));
         let (source, labels) = excerpt.unzip();
         let related = |file: FileId| {
-            let mut other = Diagnostic::bare(NO_CODE, format!("and in {}", sources.get(file).name));
+            let mut other = Diagnostic::bare(NO_CODE, format!("related location: {}", sources.get(file).name));
             other.level = Level::Hint;
             other.labels = diagnostic.labels.clone();
             other.labels.retain(|label| label.span.file == file);

@@ -79,8 +79,11 @@ pub fn needed_memory(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
 
 /// Makes the out-of-memory error P201, reported before anything is loaded.
 fn too_large(graph: &Graph, dtype: Dtype, device: &DeviceSpec, need: &Memory, available: u64) -> Diagnostic {
-    let message =
-        format!("this run needs about {} and {} is available", number::bytes(need.total()), number::bytes(available));
+    let message = format!(
+        "this run needs about {} of memory, but only {} is available",
+        number::bytes(need.total()),
+        number::bytes(available)
+    );
     let span = graph.models.first().map_or(Span::default(), |m| m.span);
     let parts = [
         ("weights", need.weights),
