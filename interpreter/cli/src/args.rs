@@ -194,7 +194,8 @@ pub struct Graph {
 /// launcher.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct Plan {
-    /// Number of ranks (processes). Without a plan or a layout, they are data parallel unless that does not fit on their GPUs
+    /// Number of ranks (processes). Without a plan or a layout, a run uses data parallelism unless that does not fit on the GPUs,
+    /// whereas `rlhf plan` searches for a plan on that many ranks
     #[arg(long, value_name = "N", value_parser = ranks)]
     pub ranks: Option<usize>,
     /// Parallelism of every call: d4t2p1 is 4-way data, 2-way tensor and no pipeline parallelism
