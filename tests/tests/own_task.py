@@ -152,7 +152,7 @@ class Rewards(Case):
         self.assert_refused("(?s)has a parameter `levl`.*similar one: `level`", score=lambda response, levl: 0)
         self.assert_refused("`held` has no such column", score=lambda response, level: 0, held=[{"prompt": "a"}])
         self.assert_refused("`prompt` of `score` could mean", score=lambda prompt, level: 0)
-        self.assert_refused("takes `levle`", score=lambda response, levle=0: 0)
+        self.assert_refused("has a parameter `levle`", score=lambda response, levle=0: 0)
         self.assert_refused("positional-only", score=lambda response, level, /: 0)
         self.assertFalse(Path("runs").exists())
 

@@ -202,7 +202,7 @@ fn f32_run_reports_the_bf16_rounding_loss_and_export_avoids_it() {
     let scene = scene();
     let summary = train(&scene, "f32", &[], "").out;
     let words = Vec::from_iter(summary.split_whitespace());
-    let percent = words.windows(2).find(|pair| pair[0] == "away").and_then(|pair| pair[1].parse::<f64>().ok());
+    let percent = words.windows(2).find(|pair| pair[0] == "loses").and_then(|pair| pair[1].parse::<f64>().ok());
     let nearest = weights(&scene, "f32/policy").to_kind(Kind::BFloat16).to_kind(Kind::Double);
     let lost = 100.0 * (1.0 - kept_fraction(&scene, &nearest, "f32/policy"));
     assert!(percent.is_some_and(|percent| (percent - lost).abs() < 3.0), "{lost}: {summary}");
