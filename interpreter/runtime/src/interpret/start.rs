@@ -52,7 +52,8 @@ impl<'a> Rank<'a> {
         if let Some(ranks) = all_ranks.as_deref() {
             agreement::check_same_job(job, &resumed, ranks, &meeting.hosts)?;
             template_time = agreement::template_time(job, ranks)?;
-            if job.resume.is_some() {
+            // Simulated peers send nothing.
+            if job.resume.is_some() && job.only_rank.is_none() {
                 outdated = broadcast_json(ranks, vec![outdated])?.remove(0);
             }
         }
