@@ -44,6 +44,21 @@ impl<'a> Elements<'a> {
         self.len() == 0
     }
 
+    /// The memory that the elements are stored in.
+    #[cfg(target_arch = "x86_64")]
+    pub(crate) fn addresses(&self) -> std::ops::Range<*const u8> {
+        fn of<E>(elements: &[E]) -> std::ops::Range<*const u8> {
+            let range = elements.as_ptr_range();
+            range.start.cast()..range.end.cast()
+        }
+
+        match self {
+            Elements::F32(x) => of(x),
+            Elements::Bf16(x) | Elements::F32InBf16(x) => of(x),
+            Elements::Nf4(x) => of(x.blocks()),
+        }
+    }
+
     /// A copy in f32.
     pub fn to_f32(&self) -> Vec<f32> {
         match self {

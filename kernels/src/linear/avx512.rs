@@ -1,20 +1,21 @@
 //! The decoding GEMM's microkernels in AVX-512, on f32 or on pairs of bf16 (see [`crate::avx512`]).
 //!
-//! A full panel has its rows in the lanes, and weights are broadcast. A few rows would leave most lanes idle, so for them the
-//! weights are transposed in registers, and output features fill the lanes. Both add the same words in the same order.
+//! A full panel has its rows in the lanes, and weights are broadcast. A few rows would leave most lanes idle, so they have
+//! the kernels of [`avx512_few`]. Both add the same words in the same order.
 //!
 //! A *panel* holds sixteen rows (tokens) side by side, one in each SIMD *lane*. A *word* is 32 bits of the inner
-//! dimension, with one *term* (an f32) or two (bf16). [`wide`] is the kernel for full panels, and [`narrow`] the one
-//! for a few rows.
+//! dimension, with one *term* (an f32) or two (bf16).
 
 use std::arch::x86_64::*;
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{Block, FEW};
-use crate::avx512::{WORDS, has_bf16, is_available, load_transposed, madd, transposed};
+use super::avx512_few::{self, LikeInput, WidenedPair};
+use super::{Block, FEW, with_f32};
+use crate::avx512::{has_bf16, is_available, madd};
 use crate::math::round_to_bf16;
 use crate::panel::{LANES, Lanes, Panels};
+use crate::simd::prefetch;
 use crate::storage::{Elements, Matrix};
 
 /// Output features per tile of full panels: with two panels, 24 accumulators.
@@ -34,17 +35,11 @@ pub(super) struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
-    /// Packs `x` for a product with `w`; `None` if these kernels do not support the CPU or the shape.
+    /// Packs `x` for a product with `w`; `None` if these kernels do not support the CPU.
     pub(super) fn new(x: &'a Panels, w: &Matrix) -> Option<Self> {
-        let terms = match w.elements {
-            Elements::Bf16(_) => 2,
-            // These kernels need such weights widened first. A few rows are memory-bound, and AVX2 widens in its registers.
-            Elements::F32InBf16(_) if x.rows() <= FEW => return None,
-            Elements::F32(_) | Elements::F32InBf16(_) | Elements::Nf4(_) => 1,
-        };
-        let is_supported = if terms == 2 { has_bf16() } else { is_available() };
+        let is_in_pairs = matches!(w.elements, Elements::Bf16(_)) && has_bf16() && w.columns.is_multiple_of(2);
         // SAFETY: the CPU has the instructions.
-        (is_supported && w.columns.is_multiple_of(terms)).then(|| unsafe { Words::of(x, terms) })
+        is_available().then(|| unsafe { Words::of(x, if is_in_pairs { 2 } else { 1 }) })
     }
 
     #[target_feature(enable = "avx512f,avx512bw")]
@@ -93,83 +88,125 @@ impl<'a> Words<'a> {
     }
 
     /// `out[p][n][lane] = Σ_k w[n][k] · x[p][k][lane]` for one or two panels, and some rows `w` of the matrix.
-    pub(super) fn multiply<E>(&self, panels: &Range<usize>, w: &[E], out: &mut Block) {
-        assert_eq!(size_of::<E>() * self.terms, size_of::<f32>());
-        let features = w.len() / (self.depth * self.terms);
-        // SAFETY: a `Words` exists only on a CPU with the instructions, and `w` has `features` rows.
-        unsafe {
-            match self.terms {
-                1 => self.compute_f32(panels, w.as_ptr().cast(), features, out),
-                _ => self.compute_bf16(panels, w.as_ptr().cast(), features, out),
+    pub(super) fn multiply(&self, panels: &Range<usize>, w: &Matrix, out: &mut Block) {
+        assert_eq!((w.columns, w.elements.len()), (self.depth * self.terms, w.rows * w.columns));
+        let whole_panels = panels.start..panels.end.min(self.panels.len() / self.depth);
+        if !whole_panels.is_empty() {
+            self.multiply_whole_panels(whole_panels.clone(), w, out);
+        }
+        if whole_panels.end < panels.end {
+            let out = &mut out[whole_panels.len()][..w.rows];
+            match self.few_rows.len() / self.depth {
+                1 => self.multiply_few_rows::<1, 3>(w, out),
+                2 => self.multiply_few_rows::<2, 3>(w, out),
+                4 => self.multiply_few_rows::<4, 3>(w, out),
+                _ => self.multiply_few_rows::<FEW, 1>(w, out),
             }
         }
     }
 
-    /// # Safety
-    /// See [`Words::compute`].
-    #[target_feature(enable = "avx512f,avx512bw")]
-    unsafe fn compute_f32(&self, panels: &Range<usize>, w: *const f32, features: usize, out: &mut Block) {
-        // SAFETY: the caller's promise.
-        unsafe { self.compute::<1>(panels, w, features, out) }
-    }
+    fn multiply_whole_panels(&self, panels: Range<usize>, w: &Matrix, out: &mut Block) {
+        let x = &self.panels[panels.start * self.depth..panels.end * self.depth];
+        let stored = w.elements.addresses();
+        let row_bytes = (stored.end.addr() - stored.start.addr()) / w.rows;
+        let in_place = WeightRows {
+            words: stored.start.cast(),
+            count: w.rows,
+            upcoming: stored.start.wrapping_add(TILE * row_bytes),
+            row_bytes,
+        };
 
-    /// # Safety
-    /// See [`Words::compute`].
-    #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
-    unsafe fn compute_bf16(&self, panels: &Range<usize>, w: *const f32, features: usize, out: &mut Block) {
-        // SAFETY: the caller's promise.
-        unsafe { self.compute::<2>(panels, w, features, out) }
-    }
-
-    /// This and the kernels below are inlined, so that they are compiled for their caller's instruction set.
-    ///
-    /// # Safety
-    /// The CPU has those instructions, and `w` points at `features` rows of `depth` words.
-    #[inline(always)]
-    unsafe fn compute<const TERMS: usize>(
-        &self,
-        panels: &Range<usize>,
-        w: *const f32,
-        features: usize,
-        out: &mut Block,
-    ) {
-        // `None` stands for the last panel when its rows are in `few_rows`.
-        let panel = |p: usize| self.panels.get(p * self.depth..(p + 1) * self.depth);
-        // SAFETY: the caller's promise.
+        // SAFETY: a `Words` exists only on a CPU with the instructions, and each row has `depth` words.
         unsafe {
-            if let (2, Some(first), Some(second)) = (panels.len(), panel(panels.start), panel(panels.start + 1)) {
-                return wide::<TERMS, 2>([first, second], w, features, out);
+            match w.elements {
+                Elements::Bf16(_) if self.terms == 2 => wide_bf16(x, self.depth, in_place, out),
+                Elements::F32(_) => wide_f32(x, self.depth, in_place, out),
+                // This kernel is limited by arithmetic, so the weights are converted once for both panels. Meanwhile it
+                // prefetches the next block's weights, so that their conversion does not wait for memory.
+                elements => with_f32(elements, |converted| {
+                    let rows = WeightRows { words: converted.as_ptr(), upcoming: stored.end, ..in_place };
+                    wide_f32(x, self.depth, rows, out)
+                }),
             }
-            for (p, out) in panels.clone().zip(out) {
-                match (panel(p), self.few_rows.len() / self.depth) {
-                    (Some(x), _) => wide::<TERMS, 1>([x], w, features, std::array::from_mut(out)),
-                    (None, 1) => narrow::<TERMS, 1>(self.few_rows.as_chunks().0, w, features, out),
-                    (None, 2) => narrow::<TERMS, 2>(self.few_rows.as_chunks().0, w, features, out),
-                    (None, 4) => narrow::<TERMS, 4>(self.few_rows.as_chunks().0, w, features, out),
-                    (None, _) => narrow::<TERMS, FEW>(self.few_rows.as_chunks().0, w, features, out),
+        }
+    }
+
+    /// Multiplies the last panel, which has `R` rows. With NF4 weights, `G` groups of features are computed together.
+    fn multiply_few_rows<const R: usize, const G: usize>(&self, w: &Matrix, out: &mut [Lanes]) {
+        let x = self.few_rows.as_chunks::<R>().0;
+        // SAFETY: a `Words` exists only on a CPU with the instructions, and each row has a weight for every input.
+        unsafe {
+            match w.elements {
+                Elements::F32(w) => avx512_few::multiply_f32::<LikeInput<1>, R>(x, w.as_ptr(), out),
+                Elements::Bf16(w) if self.terms == 2 => avx512_few::multiply_bf16(x, w.as_ptr().cast(), out),
+                Elements::Bf16(w) | Elements::F32InBf16(w) if x.len().is_multiple_of(2) => {
+                    avx512_few::multiply_f32::<WidenedPair, R>(x, w.as_ptr().cast(), out)
                 }
+                Elements::Nf4(w) if w.has_whole_blocks() => avx512_few::multiply_nf4::<G, R>(x, w.blocks(), out),
+                elements => with_f32(elements, |w| avx512_few::multiply_f32::<LikeInput<1>, R>(x, w.as_ptr(), out)),
             }
         }
     }
 }
 
-/// Computes all lanes of `P` panels.
+/// Consecutive rows of a weight matrix, and the memory to prefetch while they are multiplied.
+#[derive(Clone, Copy)]
+struct WeightRows {
+    words: *const f32,
+    count: usize,
+    /// The weights that will be needed next, in their stored format.
+    upcoming: *const u8,
+    /// The size of a row in that format. One such row is prefetched for each row that is multiplied.
+    row_bytes: usize,
+}
+
+/// # Safety
+/// See [`wide`].
+#[target_feature(enable = "avx512f,avx512bw")]
+unsafe fn wide_f32(x: &[Lanes], depth: usize, w: WeightRows, out: &mut Block) {
+    // SAFETY: the caller's promise.
+    unsafe { wide::<1>(x, depth, w, out) }
+}
+
+/// # Safety
+/// See [`wide`].
+#[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
+unsafe fn wide_bf16(x: &[Lanes], depth: usize, w: WeightRows, out: &mut Block) {
+    // SAFETY: the caller's promise.
+    unsafe { wide::<2>(x, depth, w, out) }
+}
+
+/// Computes all lanes of the one or two panels in `x`. This and the functions below are inlined, so that they are compiled
+/// for their caller's instruction set.
 ///
 /// # Safety
-/// The panels have the same depth, and `w` points at `features` rows of that many words.
+/// The CPU has those instructions, and the panels and the rows of `w` have `depth` words.
 #[inline(always)]
-unsafe fn wide<const TERMS: usize, const P: usize>(
+unsafe fn wide<const TERMS: usize>(x: &[Lanes], depth: usize, w: WeightRows, out: &mut Block) {
+    // SAFETY: the caller's promise.
+    unsafe {
+        match x.split_at(depth) {
+            (only, []) => tiles::<TERMS, 1>([only], w, std::array::from_mut(&mut out[0])),
+            (first, second) => tiles::<TERMS, 2>([first, second], w, out),
+        }
+    }
+}
+
+/// [`wide`] for `P` panels.
+///
+/// # Safety
+/// As for [`wide`].
+#[inline(always)]
+unsafe fn tiles<const TERMS: usize, const P: usize>(
     x: [&[Lanes]; P],
-    w: *const f32,
-    features: usize,
+    w: WeightRows,
     out: &mut [[Lanes; super::FEATURES]; P],
 ) {
     let mut first = 0;
-    while first < features {
+    while first < w.count {
         // SAFETY: the tile's rows are among the caller's.
         first += unsafe {
-            let w = w.add(first * x[0].len());
-            match features - first {
+            match w.count - first {
                 TILE.. => tile::<TERMS, P, TILE>(x, w, first, out),
                 4.. => tile::<TERMS, P, 4>(x, w, first, out),
                 _ => tile::<TERMS, P, 1>(x, w, first, out),
@@ -178,30 +215,29 @@ unsafe fn wide<const TERMS: usize, const P: usize>(
     }
 }
 
-/// Output features `first..first + N` of [`wide`], whose weights start at `w`. Returns `N`.
+/// Output features `first..first + N` of [`wide`]. Returns `N`.
 ///
 /// # Safety
-/// The panels have the same depth, and `w` points at `N` rows of that many words.
+/// As for [`wide`], and `rows` has those features.
 #[inline(always)]
 unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     x: [&[Lanes]; P],
-    w: *const f32,
+    rows: WeightRows,
     first: usize,
     out: &mut [[Lanes; super::FEATURES]; P],
 ) -> usize {
     let depth = x[0].len();
+    let mut upcoming = rows.upcoming.wrapping_add(first * rows.row_bytes);
+    let bytes_per_pair = (2 * N * rows.row_bytes).div_ceil(depth);
+
     // SAFETY: all reads lie in `x` or in the `N` rows of `w`.
     unsafe {
+        let w = rows.words.add(first * depth);
         let mut sums = [[_mm512_setzero_ps(); P]; N];
-        // The next tile's weights follow these; they are prefetched while this tile is computed.
-        let next_tile = w.wrapping_add(N * depth);
-
         for pair in 0..depth / 2 {
-            let k = 2 * pair;
-            for line in (0..2 * N).step_by(WORDS) {
-                _mm_prefetch::<_MM_HINT_T1>(next_tile.wrapping_add(N.wrapping_mul(k)).wrapping_add(line).cast());
-            }
-            add_words::<TERMS, P, N, 2>(x, w, k, &mut sums);
+            prefetch(upcoming.cast::<f32>(), 2 * N);
+            upcoming = upcoming.wrapping_add(bytes_per_pair);
+            add_words::<TERMS, P, N, 2>(x, w, 2 * pair, &mut sums);
         }
         if depth % 2 == 1 {
             add_words::<TERMS, P, N, 1>(x, w, depth - 1, &mut sums);
@@ -251,66 +287,6 @@ unsafe fn add_words<const TERMS: usize, const P: usize, const N: usize, const K:
                 }
             }
             row = row.wrapping_add(depth);
-        }
-    }
-}
-
-/// Computes `R` rows into the first lanes of a panel; the others become 0.
-///
-/// # Safety
-/// `w` points at `features` rows of `x.len()` words.
-#[inline(always)]
-unsafe fn narrow<const TERMS: usize, const R: usize>(
-    x: &[[f32; R]],
-    w: *const f32,
-    features: usize,
-    out: &mut [Lanes],
-) {
-    let depth = x.len();
-    let (whole, rest) = x.as_chunks::<WORDS>();
-    for (i, out) in out[..features].chunks_mut(WORDS).enumerate() {
-        let w = w.wrapping_add(i * WORDS * depth);
-        let last = out.len() - 1;
-        // The last row is repeated as padding.
-        let rows: [*const f32; WORDS] = std::array::from_fn(|n| w.wrapping_add(n.min(last) * depth));
-        // SAFETY: each row has a word for every step of `x`.
-        unsafe {
-            let mut sums = [_mm512_setzero_ps(); WORDS];
-            // A closure would not get the caller's instruction set.
-            macro_rules! add {
-                ($x:expr, $weights:expr) => {
-                    for (sum, x) in sums.iter_mut().zip($x) {
-                        *sum = madd::<TERMS>(_mm512_set1_ps(*x), $weights, *sum);
-                    }
-                };
-            }
-
-            for (x, k) in whole.iter().zip((0..).step_by(WORDS)) {
-                let weights = load_transposed(|n| rows[n].add(k).cast(), size_of::<__m512>());
-                // The next sixteen rows are prefetched in address order, one cache line per step to avoid bursts.
-                let prefetch = w.wrapping_add(WORDS * (depth + k));
-                // Unrolled by hand, so that the weights stay in registers.
-                macro_rules! steps {
-                    ($($step:literal)*) => {$(
-                        _mm_prefetch::<_MM_HINT_T1>(prefetch.wrapping_add(WORDS * $step).cast());
-                        add!(&x[$step], weights[$step]);
-                    )*};
-                }
-                steps!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
-            }
-
-            if !rest.is_empty() {
-                let k = depth - rest.len();
-                let bytes = size_of::<f32>() * rest.len();
-                let weights = load_transposed(|n| rows[n].add(k).cast(), bytes);
-                for (x, weights) in rest.iter().zip(weights) {
-                    add!(x, weights);
-                }
-            }
-
-            for (out, sum) in out.iter_mut().zip(transposed(sums)) {
-                _mm512_store_ps(out.0.as_mut_ptr(), sum);
-            }
         }
     }
 }

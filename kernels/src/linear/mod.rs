@@ -18,13 +18,14 @@ mod avx2_pairs;
 mod avx2_words;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
+#[cfg(target_arch = "x86_64")]
+mod avx512_few;
 pub(crate) mod tile;
 
 use std::cell::Cell;
 use std::ops::Range;
 
 use crate::activation::{self, Activation};
-use crate::nf4::Nf4Rows;
 use crate::panel::{LANES, Lanes, Panels};
 use crate::parallel::{SharedSlice, for_each};
 use crate::product::blocked::ranges;
@@ -77,43 +78,31 @@ impl<'a> Product<'a> {
 
     fn block(&self, extent: &Extent, out: &mut Block) {
         let w = self.w.part(extent.features.start, extent.features.len());
+        #[cfg(target_arch = "x86_64")]
+        if let Some(words) = &self.words {
+            return words.multiply(&extent.panels, &w, out);
+        }
+
+        // A few rows dequantise NF4 weights in registers.
+        #[cfg(target_arch = "x86_64")]
+        if let (Elements::Nf4(nf4), Some(few)) = (w.elements, &self.few_rows)
+            && nf4.has_whole_blocks()
+            && self.x.rows() <= avx2_nf4::MAX_ROWS
+            && w.rows.is_multiple_of(avx2_few::TILE)
+        {
+            return few.multiply_nf4(nf4.blocks(), &mut out[0]);
+        }
+
         match w.elements {
             Elements::F32(w) => self.multiply(&extent.panels, w, out),
-            #[cfg(target_arch = "x86_64")]
-            Elements::Bf16(w) if self.words.is_some() => self.multiply(&extent.panels, w, out),
-            // The microkernel of whole panels is compute-bound, and would widen each weight on its own.
-            Elements::Bf16(w) | Elements::F32InBf16(w) if self.x.rows() > FEW => with_buffer(w.len(), |widened| {
-                crate::slices::widen(w, widened);
-                self.multiply(&extent.panels, widened, out);
-            }),
-            Elements::Bf16(w) | Elements::F32InBf16(w) => self.multiply(&extent.panels, w, out),
-            Elements::Nf4(w) => self.multiply_nf4(extent, w, out),
+            Elements::Bf16(w) | Elements::F32InBf16(w) if self.x.rows() <= FEW => self.multiply(&extent.panels, w, out),
+            // The microkernel of whole panels is compute-bound, and would convert each weight on its own.
+            elements => with_f32(elements, |converted| self.multiply(&extent.panels, converted, out)),
         }
-    }
-
-    /// Dequantises the weight rows `w` in registers if the batch has few rows, and otherwise into a buffer.
-    fn multiply_nf4(&self, extent: &Extent, w: Nf4Rows, out: &mut Block) {
-        #[cfg(target_arch = "x86_64")]
-        if self.x.rows() <= avx2_nf4::MAX_ROWS
-            && extent.features.len().is_multiple_of(avx2_few::TILE)
-            && let (Some(few), Some(blocks)) = (&self.few_rows, w.whole_blocks())
-        {
-            return few.multiply_nf4(blocks, &mut out[0]);
-        }
-
-        with_buffer(w.len(), |dequantized| {
-            w.expand(dequantized);
-            self.multiply(&extent.panels, dequantized, out);
-        })
     }
 
     /// Multiplies one or two panels by the weight rows `w`.
     fn multiply<E: WeightElement>(&self, panels: &Range<usize>, w: &[E], out: &mut Block) {
-        #[cfg(target_arch = "x86_64")]
-        if let Some(words) = &self.words {
-            return words.multiply(panels, w, out);
-        }
-
         let x = self.x;
         let features = w.len() / self.w.columns;
         // If the batch's last panel is among these and has only a few rows, a special kernel computes it. The loop
@@ -140,15 +129,22 @@ impl<'a> Product<'a> {
     }
 }
 
-/// Lends `work` an aligned buffer of `len` elements, which the thread reuses.
-fn with_buffer(len: usize, work: impl FnOnce(&mut [f32])) {
+/// Converts weights to f32 in an aligned buffer, which the thread reuses, and lends it to `work`.
+fn with_f32(weights: Elements, work: impl FnOnce(&[f32])) {
     thread_local! {
         static BUFFER: Cell<Vec<Lanes>> = const { Cell::new(Vec::new()) };
     }
 
     let mut buffer = BUFFER.take();
-    buffer.resize(buffer.len().max(len.div_ceil(LANES)), Lanes::ZERO);
-    work(&mut Lanes::floats_mut(&mut buffer)[..len]);
+    buffer.resize(buffer.len().max(weights.len().div_ceil(LANES)), Lanes::ZERO);
+    let converted = &mut Lanes::floats_mut(&mut buffer)[..weights.len()];
+    match weights {
+        Elements::F32(w) => converted.copy_from_slice(w),
+        Elements::Bf16(w) | Elements::F32InBf16(w) => crate::slices::widen(w, converted),
+        Elements::Nf4(w) => w.expand(converted),
+    }
+
+    work(converted);
     BUFFER.set(buffer);
 }
 

@@ -162,24 +162,30 @@ fn f32_microkernels_are_bit_identical() {
     assert_eq!(fastest.panel(0), tiled);
 }
 
-/// Where the CPU has AVX-512, no other test reaches these kernels.
+/// Where the CPU has AVX-512, no other test reaches the kernels of AVX2.
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn few_rows_kernels_are_bit_identical_to_whole_panels() {
-    fn check<E: WeightElement>(x: &Panels, w: &[E]) {
-        let Some(few_rows) = avx2_few::FewRows::new(x) else {
-            return assert!(!crate::simd::avx2());
-        };
-        let [mut actual, mut expected] = EMPTY;
-        few_rows.multiply(w, &mut actual);
-        tile::compute(x.panel(0), w, 0, Half::No, &mut expected);
-        assert_eq!(actual, expected, "{} rows", x.rows());
-    }
+fn kernels_of_each_format_and_instruction_set_are_bit_identical_to_whole_panels() {
+    const INPUTS: i64 = 192;
+    let mut nf4 = Nf4::blank(FEATURES as i64, 0..INPUTS as usize, Device::Cpu);
+    let dense = random(nf4.size());
+    let stored = dense.to_kind(Kind::BFloat16);
+    nf4.fill(&dense);
 
-    let w = flat(&random([FEATURES as i64, 72]));
-    for rows in 1..=8 {
-        let x = panels(&random([rows, 72]));
-        check(&x, &w);
-        check(&x, &Vec::from_iter(w.iter().copied().map(half::bf16::from_f32)));
+    for w in [linear(&dense).weight, linear(&stored).weight.with_f32_inputs(), nf4.matrix()] {
+        for rows in 1..=2 * LANES as i64 {
+            let x = &panels(&random([rows, INPUTS]));
+            let mut expected = EMPTY;
+            for (p, expected) in expected.iter_mut().enumerate().take(x.panels()) {
+                tile::compute(x.panel(p), &w.elements.to_f32(), 0, Half::No, expected);
+            }
+
+            let without_avx512 = Product { x, w, words: None, few_rows: avx2_few::FewRows::new(x) };
+            for product in [Product::new(x, w), without_avx512] {
+                let mut actual = EMPTY;
+                product.block(&Extent { panels: 0..x.panels(), features: 0..FEATURES }, &mut actual);
+                assert_eq!(actual, expected, "{rows} rows");
+            }
+        }
     }
 }

@@ -5,6 +5,8 @@
 
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod avx2;
+#[cfg(target_arch = "x86_64")]
+pub(crate) mod avx512;
 mod plain;
 
 use std::ops::Range;
@@ -193,15 +195,21 @@ impl Nf4Rows<'_> {
         weights
     }
 
-    /// The blocks of all rows, unless the columns begin or end inside a block.
-    pub(crate) fn whole_blocks(&self) -> Option<&[[u8; BYTES]]> {
-        (self.columns == self.pitch() * BLOCK).then_some(self.blocks)
+    /// The blocks that the columns of all rows lie in.
+    #[cfg(target_arch = "x86_64")]
+    pub(crate) fn blocks(&self) -> &[[u8; BYTES]] {
+        self.blocks
+    }
+
+    /// Whether the columns begin and end at the boundaries of blocks.
+    pub(crate) fn has_whole_blocks(&self) -> bool {
+        self.columns == self.pitch() * BLOCK
     }
 
     /// Dequantises the rows into `out`.
     pub(crate) fn expand(&self, out: &mut [f32]) {
-        if let Some(blocks) = self.whole_blocks() {
-            return expand_blocks(blocks, out.as_chunks_mut().0);
+        if self.has_whole_blocks() {
+            return expand_blocks(self.blocks, out.as_chunks_mut().0);
         }
 
         let mut row = vec![[0f32; BLOCK]; self.pitch()];
@@ -219,7 +227,10 @@ impl Nf4Rows<'_> {
 
 fn expand_blocks(blocks: &[[u8; BYTES]], out: &mut [[f32; BLOCK]]) {
     #[cfg(target_arch = "x86_64")]
-    if crate::simd::avx2() {
+    if crate::avx512::is_available() {
+        // SAFETY: the CPU has the instructions.
+        return unsafe { avx512::expand_blocks(blocks, out) };
+    } else if crate::simd::avx2() {
         // SAFETY: the CPU has the instructions.
         return unsafe { avx2::expand_blocks(blocks, out) };
     }
@@ -249,6 +260,15 @@ mod tests {
         expand_blocks(blocks.as_chunks().0, &mut actual);
         expand_blocks_portably(blocks.as_chunks().0, &mut expected);
         assert_eq!(actual, expected);
+
+        // Where the CPU has AVX-512, no other test reaches this code.
+        #[cfg(target_arch = "x86_64")]
+        if crate::simd::avx2() {
+            let mut with_avx2 = [[0f32; BLOCK]; 8];
+            // SAFETY: the CPU has the instructions.
+            unsafe { avx2::expand_blocks(blocks.as_chunks().0, &mut with_avx2) };
+            assert_eq!(with_avx2, expected);
+        }
     }
 
     #[test]
