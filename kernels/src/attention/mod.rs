@@ -184,7 +184,7 @@ pub fn attend(
 
         let (keys, values) = cache.shape.within_page(layer, head);
         let mut item = WorkItem::new(cache, &tokens[rows.clone()], rule);
-        item.score(keys, &q);
+        item.score(keys, values, &q);
         item.exponentiate(queries.hidden_keys.get(first..).unwrap_or_default());
         let averages = item.average_values(values);
 

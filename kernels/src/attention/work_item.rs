@@ -64,14 +64,23 @@ impl<'a> WorkItem<'a> {
         }
     }
 
-    /// Computes q kᵀ for the keys at offset `keys` of each page. `q` is `[queries, dim]`.
-    pub fn score(&mut self, keys: usize, q: &[f32]) {
+    /// Computes q kᵀ for the keys at offset `keys` of each page. `q` is `[queries, dim]`. The first values, at offset
+    /// `values`, are prefetched.
+    pub fn score(&mut self, keys: usize, values: usize, q: &[f32]) {
         let dim = self.cache.shape.dim;
-        for Run { queries, longest, scores, pitch, .. } in &mut self.runs {
+        for run in 0..self.runs.len() {
+            // The last panels of a run prefetch those that are read after it. Otherwise a short span would mostly wait.
+            let after_run = match self.runs.get(run + 1) {
+                Some(next) => next.longest.key_panels(self.cache, keys, 0),
+                None => self.runs[0].longest.value_panels(self.cache, values, 0, 0),
+            };
+
+            let Run { queries, longest, scores, pitch, .. } = &mut self.runs[run];
             let sums = &mut self.sums[queries.clone()];
             let mut panels = longest.key_panels(self.cache, keys, 0);
             for first in (0..longest.len).step_by(PANELS * LANES) {
-                let next = longest.key_panels(self.cache, keys, first + PANELS * LANES);
+                let end = first + PANELS * LANES;
+                let next = if end < longest.len { longest.key_panels(self.cache, keys, end) } else { after_run };
                 add_weighted(panels, next, &q[queries.start * dim..], dim, sums);
                 panels = next;
 
@@ -115,7 +124,11 @@ impl<'a> WorkItem<'a> {
     pub fn average_values(&mut self, values: usize) -> Vec<f32> {
         let shape = self.cache.shape;
         let mut results = vec![0.0; self.sums.len() * shape.dim];
-        for Run { queries, longest, scores, pitch, .. } in &mut self.runs {
+        for run in 0..self.runs.len() {
+            let next_span = self.runs[(run + 1).min(self.runs.len() - 1)].longest;
+            let after_run = next_span.value_panels(self.cache, values, 0, 0);
+
+            let Run { queries, longest, scores, pitch, .. } = &mut self.runs[run];
             let sums = &mut self.sums[queries.clone()];
             let weights = Lanes::floats_mut(scores);
             for first_panel in (0..shape.value_panel_count()).step_by(PANELS) {
@@ -125,7 +138,7 @@ impl<'a> WorkItem<'a> {
                 let mut panels = value_panels(0);
                 while first < longest.len {
                     let end = first + panels[0].len();
-                    let next = value_panels(end.min(longest.len - 1));
+                    let next = if end < longest.len { value_panels(end) } else { after_run };
                     add_weighted(panels, next, &weights[first..], *pitch, sums);
                     panels = next;
                     first = end;
