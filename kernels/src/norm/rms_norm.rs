@@ -51,11 +51,11 @@ dispatch! {
 fn normalise_panel_body<const FMA: bool>(x: &[Lanes], weight: &[f32], eps: f32, y: &mut [Lanes]) {
     // Four partial sums per lane: shorter chains of additions, and a smaller rounding error.
     let mut sums = [[0f32; LANES]; 4];
-    for (i, x) in x.iter().enumerate() {
-        for (sum, x) in sums[i % 4].iter_mut().zip(x.0) {
-            *sum = madd::<FMA>(x, x, *sum);
-        }
+    let (quadruples, rest) = x.as_chunks::<4>();
+    for features in quadruples {
+        add_squares::<FMA>(&mut sums, features);
     }
+    add_squares::<FMA>(&mut sums, rest);
 
     let mut scale = [0f32; LANES];
     for (lane, scale) in scale.iter_mut().enumerate() {
@@ -64,8 +64,17 @@ fn normalise_panel_body<const FMA: bool>(x: &[Lanes], weight: &[f32], eps: f32, 
     }
 
     for ((x, y), &w) in x.iter().zip(y).zip(weight) {
-        for ((y, x), s) in y.0.iter_mut().zip(x.0).zip(scale) {
-            *y = x * s * w;
+        // Without this, the compiler vectorises the outer loop, with gathers and scatters.
+        let w = std::hint::black_box(w);
+        *y = Lanes(std::array::from_fn(|lane| x.0[lane] * scale[lane] * w));
+    }
+}
+
+#[inline(always)]
+fn add_squares<const FMA: bool>(sums: &mut [[f32; LANES]], features: &[Lanes]) {
+    for (sums, feature) in sums.iter_mut().zip(features) {
+        for (sum, x) in sums.iter_mut().zip(feature.0) {
+            *sum = madd::<FMA>(x, x, *sum);
         }
     }
 }
