@@ -6,7 +6,7 @@ from pathlib import Path
 
 from bench.common.measuring import THREADS, scratch
 from bench.common.tiny_model import write_tiny_model
-from bench.decode import speed
+from bench.decode import sampling, speed
 from bench.everyday import jobs as everyday_jobs
 from bench.everyday import rlhf_side
 from bench.race import sentiment, sums
@@ -29,6 +29,9 @@ def main() -> None:
 
         rate = speed.rlhf(speed.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]
         print(f"bench smoke: decoding gave {rate:.0f} tokens per second")
+
+        events = sampling.sample(replace(everyday_jobs.JOBS["long-4bit"], limit=8), Path(model), steps=2)
+        print(f"bench smoke: sampling 32 responses took {events[0]['seconds']['group_32']:.2f} s")
 
         settings = sentiment.Settings(model, "bf16", THREADS, lr=1e-4, classifier=model)
         prompts = [f"film number {number} is" for number in range(2 * settings.batch)]

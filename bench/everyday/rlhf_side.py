@@ -21,10 +21,7 @@ def prepare(job: Job, model: Path, steps: int, folder: Path) -> list[str]:
     params: Json = {"base": model, "batch": job.batch, "limit": job.limit, "steps": steps, "lr": LEARNING_RATE}
     if job.algorithm in BETA:
         params["beta"] = BETA[job.algorithm]
-    if job.weights != "all":
-        params |= {"lora": LORA_RANK, "policy.lora.targets": json.dumps(LORA_TARGETS)}
-    if job.weights == "4bit":
-        params["bits"] = 4
+    params |= adapter_params(job)
 
     if job.is_sampled:
         params |= {"task": HERE / "task.rlhf", "file": file, "group": job.group, "temperature": job.temperature}
@@ -48,6 +45,14 @@ def prepare(job: Job, model: Path, steps: int, folder: Path) -> list[str]:
 
     flags = {"seed": SEED, "dtype": "f32", "device": "cpu", "threads": THREADS}
     return rlhf_command(ROOT / f"algorithms/{job.algorithm}.rlhf", params, flags)
+
+
+def adapter_params(job: Job) -> Json:
+    """The params that give the policy the job's adapters and its frozen base."""
+    if job.weights == "all":
+        return {}
+    params = {"lora": LORA_RANK, "policy.lora.targets": json.dumps(LORA_TARGETS)}
+    return params | {"bits": 4} if job.weights == "4bit" else params
 
 
 def measure(job: Job, model: Path, steps: int) -> Json:
