@@ -127,9 +127,9 @@ def bytes_per_layer_weight(job: Job, model: Path) -> float:
 
 
 def measure_limits() -> Json:
-    # A child's peak memory starts from that of its parent, so the large arrays get a process of their own.
+    # A child's peak memory starts from that of its parent, so the large array gets a process of its own.
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-        return {"flops": pool.submit(matrix_peak).result(), "bandwidth": pool.submit(memory_bandwidth).result()}
+        return {"flops": matrix_peak(), "bandwidth": pool.submit(memory_bandwidth).result()}
 
 
 def memory_bandwidth() -> float:

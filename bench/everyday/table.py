@@ -5,6 +5,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.common.measuring import THREADS, Json, Spread, print_table
+from bench.common.mkl import fastest_mkl_variables
 
 from .jobs import Job
 from .limits import cpu_name, work_of
@@ -46,6 +47,8 @@ def show(comparisons: list[Comparison], limits: Json) -> None:
     for comparison in comparisons:
         if notes := notes_of(comparison, limits):
             print(f"* `{comparison.job.name}`:", *notes)
+    if any(comparison.theirs for comparison in comparisons) and fastest_mkl_variables():
+        print("* For TRL, MKL uses its kernels for Intel's CPUs, which are faster on this CPU than its default ones.")
     if any(comparison.theirs and comparison.job.has_samplers for comparison in comparisons):
         print("* vLLM is its wheel from PyPI, which has no CPU kernels, with the PyTorch functions of tests/engines.")
 

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from bench.common.measuring import ROOT, Json, Results, RunFailed, expect, scratch
+from bench.common.mkl import fastest_mkl_variables
 
 from .checkpoints import teacher_of, write_reward_model
 from .jobs import BETA, Job
@@ -106,6 +107,7 @@ class Peer:
             "sampler": sampler,
             "batching": asdict(batching),
             "lengths": lengths,
+            "mkl_variables": fastest_mkl_variables(),
         }
         run = self.results.get(f"everyday {self.job.name} {name}", settings, lambda: self.measure(settings))
         self.verify(run["steps"], lengths)
@@ -113,7 +115,7 @@ class Peer:
 
     def measure(self, settings: Json) -> Json:
         python = PPO_PYTHON if self.job.algorithm == "ppo" else sys.executable
-        variables = VARIABLES | MALLOC_VARIABLES
+        variables = VARIABLES | MALLOC_VARIABLES | settings["mkl_variables"]
         paths = [ROOT]
         # TRL imports vLLM wherever it finds it, which would add to the memory of the other samplers.
         if settings["sampler"] == "vLLM":
