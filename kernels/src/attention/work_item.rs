@@ -126,19 +126,24 @@ impl<'a> WorkItem<'a> {
         let mut results = vec![0.0; self.sums.len() * shape.dim];
         for run in 0..self.runs.len() {
             let next_span = self.runs[(run + 1).min(self.runs.len() - 1)].longest;
-            let after_run = next_span.value_panels(self.cache, values, 0, 0);
-
             let Run { queries, longest, scores, pitch, .. } = &mut self.runs[run];
             let sums = &mut self.sums[queries.clone()];
             let weights = Lanes::floats_mut(scores);
             for first_panel in (0..shape.value_panel_count()).step_by(PANELS) {
                 let value_panels = |first: usize| longest.value_panels(self.cache, values, first, first_panel);
+                // A head that is wider than `PANELS` panels takes several passes over the run.
+                let after_pass = if first_panel + PANELS < shape.value_panel_count() {
+                    longest.value_panels(self.cache, values, 0, first_panel + PANELS)
+                } else {
+                    next_span.value_panels(self.cache, values, 0, 0)
+                };
+
                 sums.fill([Lanes::ZERO; PANELS]);
                 let mut first = 0;
                 let mut panels = value_panels(0);
                 while first < longest.len {
                     let end = first + panels[0].len();
-                    let next = if end < longest.len { value_panels(end) } else { after_run };
+                    let next = if end < longest.len { value_panels(end) } else { after_pass };
                     add_weighted(panels, next, &weights[first..], *pitch, sums);
                     panels = next;
                     first = end;
