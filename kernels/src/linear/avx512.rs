@@ -96,6 +96,7 @@ impl<'a> Words<'a> {
         }
         if whole_panels.end < panels.end {
             let out = &mut out[whole_panels.len()][..w.rows];
+            // Three groups of features are a whole block. Their sums fit in the registers for up to four rows.
             match self.few_rows.len() / self.depth {
                 1 => self.multiply_few_rows::<1, 3>(w, out),
                 2 => self.multiply_few_rows::<2, 3>(w, out),
@@ -142,7 +143,7 @@ impl<'a> Words<'a> {
                 Elements::Bf16(w) | Elements::F32InBf16(w) if x.len().is_multiple_of(2) => {
                     avx512_few::multiply_f32::<WidenedPair, R>(x, w.as_ptr().cast(), out)
                 }
-                Elements::Nf4(w) if w.has_whole_blocks() => avx512_few::multiply_nf4::<G, R>(x, w.blocks(), out),
+                Elements::Nf4(w) if w.has_whole_blocks() => avx512_few::multiply_nf4::<R, G>(x, w.blocks(), out),
                 elements => with_f32(elements, |w| avx512_few::multiply_f32::<LikeInput<1>, R>(x, w.as_ptr(), out)),
             }
         }

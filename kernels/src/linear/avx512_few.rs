@@ -128,7 +128,7 @@ unsafe fn multiply<W: WeightWord, const R: usize>(x: &[[f32; R]], w: *const f32,
 /// [`multiply`] for weight rows that are whole NF4 blocks. Each sum is one chain of FMAs, so `G` groups are computed
 /// together to hide the latency.
 #[target_feature(enable = "avx512f,avx512bw")]
-pub(super) fn multiply_nf4<const G: usize, const R: usize>(x: &[[f32; R]], blocks: &[[u8; BYTES]], out: &mut [Lanes]) {
+pub(super) fn multiply_nf4<const R: usize, const G: usize>(x: &[[f32; R]], blocks: &[[u8; BYTES]], out: &mut [Lanes]) {
     let x = x.as_chunks::<BLOCK>().0;
     let pitch = x.len();
     let levels = nf4::avx512::levels();

@@ -166,25 +166,31 @@ fn f32_microkernels_are_bit_identical() {
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn kernels_of_each_format_and_instruction_set_are_bit_identical_to_whole_panels() {
-    const INPUTS: i64 = 192;
-    let mut nf4 = Nf4::blank(FEATURES as i64, 0..INPUTS as usize, Device::Cpu);
+    for (features, inputs) in [(FEATURES, 192), (32, 72), (13, 33), (13, 64)] {
+        assert_kernels_are_bit_identical(features, inputs);
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+fn assert_kernels_are_bit_identical(features: usize, inputs: usize) {
+    let mut nf4 = Nf4::blank(features as i64, 0..inputs, Device::Cpu);
     let dense = random(nf4.size());
     let stored = dense.to_kind(Kind::BFloat16);
     nf4.fill(&dense);
 
     for w in [linear(&dense).weight, linear(&stored).weight.with_f32_inputs(), nf4.matrix()] {
         for rows in 1..=2 * LANES as i64 {
-            let x = &panels(&random([rows, INPUTS]));
+            let x = &panels(&random([rows, inputs as i64]));
             let mut expected = EMPTY;
             for (p, expected) in expected.iter_mut().enumerate().take(x.panels()) {
-                tile::compute(x.panel(p), &w.elements.to_f32(), 0, Half::No, expected);
+                tile::compute(x.panel(p), &w.elements.to_f32(), 0, Half::No, &mut expected[..features]);
             }
 
             let without_avx512 = Product { x, w, words: None, few_rows: avx2_few::FewRows::new(x) };
             for product in [Product::new(x, w), without_avx512] {
                 let mut actual = EMPTY;
-                product.block(&Extent { panels: 0..x.panels(), features: 0..FEATURES }, &mut actual);
-                assert_eq!(actual, expected, "{rows} rows");
+                product.block(&Extent { panels: 0..x.panels(), features: 0..features }, &mut actual);
+                assert_eq!(actual, expected, "{rows} rows, {features} features, {inputs} inputs");
             }
         }
     }
