@@ -74,7 +74,10 @@ def cells_of_limit(job: Job, model: Path, events: list[Json], limits: Json) -> l
 
 
 def cells_of_other_build(job: Job, ours: list[Json], theirs: list[Json]) -> list[str]:
-    """A single different token would change the mean log-probability by far more than rounding does."""
+    """Returns the other build's time, its ratio to this build's, and the largest difference in the mean log-probability.
+
+    A single different token would change that mean by far more than rounding does.
+    """
     metric = f"logp_{job.group}"
     pairs = zip(ours, theirs, strict=True)
     difference = max(abs(our["metrics"][metric] - their["metrics"][metric]) for our, their in pairs)
