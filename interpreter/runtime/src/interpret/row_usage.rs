@@ -250,7 +250,7 @@ impl Schedule<'_> {
         if let Some(unused) = epochs.unused_rows() {
             text += &format!("; {} of the edited epoch remained", count(unused, "row"));
             if self.setup.reads_in_order(data) && unused % batch > 0 {
-                text += &format!(", and it leaves out {}, too few for a batch", unused % batch);
+                text += &format!(", and it drops an incomplete batch of {}", count(unused % batch, "row"));
             }
         } else if self.setup.last < epoch {
             text += &format!("; a full epoch would take {}", count(epoch, "iteration"));
