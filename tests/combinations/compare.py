@@ -30,7 +30,10 @@ class Tolerance(NamedTuple):
 
 F32 = Tolerance(first_iteration=5e-5, later=5e-4, floor=0.1, drift=1e-4, routing=1e-4, update=5e-3)
 # Qwen4 gates its n-grams by the root of a score. Its derivative is unbounded near 0, where it magnifies the score's rounding.
+# tests/reference/qwen4_gate_rounding.py shows this in transformers alone. Over 200 batches, its gradient norm in f32 is up to
+# 1.1e-2 away from that in f64, with a median of 1e-6. With a bounded derivative, the largest error is 2e-7.
 ROOT_GATE_GRAD_NORM = 1e-2
+ROOT_GATE_FAMILIES = ["qwen4-moe", "vision/qwen4_moe"]
 ADAM_8BIT = Tolerance(first_iteration=2e-3, later=2e-2, floor=0.1, drift=1e-3, routing=0.1, update=0.25)
 BF16 = Tolerance(first_iteration=0.15, later=0.15, floor=1, drift=0.1, routing=0.3, update=0.5)
 
@@ -110,7 +113,7 @@ def first_divergence(reference: Path, run: Path) -> tuple[int, int]:
 
 
 def tolerance_of(metric: str, family: str, usual: Tolerance) -> Tolerance:
-    if usual is F32 and "qwen4" in family and metric.endswith(".grad_norm"):
+    if usual is F32 and family in ROOT_GATE_FAMILIES and metric.endswith(".grad_norm"):
         return usual._replace(first_iteration=ROOT_GATE_GRAD_NORM, later=ROOT_GATE_GRAD_NORM)
     return usual
 
