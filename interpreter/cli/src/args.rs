@@ -50,18 +50,20 @@ impl Cli {
 /// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Check programs and their data for mistakes, without loading a model. Runs reward code unless `--no-scripts` is given
+    /// Check programs and their data for mistakes, without loading a model. This executes the programs' reward code,
+    /// unless you pass `--no-scripts`
     Check(Check),
     /// Format programs
     Fmt(Fmt),
     /// Show a program's dataflow graph
     Graph(Graph),
-    /// Search for the fastest parallelism plan, and estimate its time and memory. Runs reward code unless `--no-scripts` is
-    /// given
+    /// Search for the fastest parallelism plan, and estimate its time and memory. This executes the program's reward
+    /// code, unless you pass `--no-scripts`
     Plan(PlanFor),
     /// Train the models of a program, or resume a run
     Run(Run),
-    /// Train one or several programs with every combination of values of params, over several seeds, and write one report
+    /// Train with each combination of the programs, param values and seeds that you list, and compare the runs in one
+    /// report
     Sweep(Sweep),
     /// Write an HTML report of a run or a sweep, or a comparison of several
     Report(Report),
@@ -69,7 +71,7 @@ pub enum Command {
     Chat(Chat),
     /// Evaluate a run's model with lm-evaluation-harness, and add the scores to its report
     Benchmark(Benchmark),
-    /// Write a bf16 copy of a run's f32 model, rounded so that it keeps its training
+    /// Convert a run's f32 model to bf16, using a way of rounding that preserves the small changes made by training
     Export(Export),
     /// Upload a run's model to the Hugging Face hub
     Push(Push),
@@ -78,7 +80,8 @@ pub enum Command {
     Launch(Launch),
     /// Download libtorch, and a program's models and datasets, for machines without a network
     Setup(Setup),
-    /// Measure the speed of this machine, or under a launcher of a cluster and its links, to calibrate the estimates of `rlhf plan`
+    /// Measure the speed of this machine, to calibrate the estimates of `rlhf plan`. If a launcher starts this command
+    /// on a cluster, it also measures the network
     Profile(Profile),
     /// Check the driver, the kernels and the collectives of this machine, and print a table for a bug report
     Doctor(Doctor),
