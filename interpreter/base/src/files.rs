@@ -38,9 +38,13 @@ fn most_similar<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>, min
         .map(|(_, candidate)| candidate)
 }
 
-/// Help text for a missing file.
+/// Help text for a missing file. It suggests the most similar name in the folders that [`find`] searches.
 pub fn elsewhere(folder: &Path, path: &str) -> String {
-    match nearest(&within(folder, path)) {
+    let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let similarity = |near: &PathBuf| strsim::jaro_winkler(&name_of(Path::new(path)), &name_of(near));
+    let candidates = [nearest(Path::new(path)), nearest(&within(folder, path))].into_iter().flatten();
+
+    match candidates.max_by(|a, b| similarity(a).total_cmp(&similarity(b))) {
         Some(near) => format!("a similar name exists: `{}`", near.display()),
         None if path.starts_with("~/") || Path::new(path).is_absolute() => {
             format!("looked for `{}`", within(folder, path).display())
@@ -71,5 +75,13 @@ mod tests {
         std::fs::write(dir.path().join("sums.jsonl"), "").expect("a small file");
         assert!(elsewhere(dir.path(), "summs.jsonl").ends_with("sums.jsonl`"));
         assert!(elsewhere(dir.path(), "x").starts_with("looked in"));
+    }
+
+    #[test]
+    fn help_for_a_missing_file_prefers_a_nearer_name_in_the_working_directory() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(dir.path().join("Carrgo.tsv"), "").expect("a small file");
+        // Tests run in the crate's folder.
+        assert_eq!(elsewhere(dir.path(), "Carrgo.toml"), "a similar name exists: `Cargo.toml`");
     }
 }
