@@ -20,10 +20,11 @@ impl HeldOut {
                 format!("{task}no better than a constant answer: {prompts} of {all_prompts} prompts get the same response, \"{text}\""),
             ));
         } else if let Some(ConstantAnswer { text, metric: name, score, model_score }) = &self.constant_answer {
+            let verdict = if model_score < score { "lower" } else { "not clearly better" };
             caveats.push((
                 "baseline",
                 format!(
-                    "always answering \"{}\" would score {} in {name}; the model scores {}, which is not clearly better",
+                    "always answering \"{}\" would score {} in {name}; the model scores {}, which is {verdict}",
                     on_one_line(text),
                     metric(*score),
                     metric(*model_score)

@@ -212,8 +212,12 @@ fn summary_names_the_most_frequent_answer_if_the_model_is_no_better() {
     let untrained = skewed(|_, _| "");
     assert_eq!(
         caveats(&[untrained.clone(), skewed(|row, _| if row < 35 { "red" } else { "blue" })]),
+        ["always answering \"red\" would score 0.7 in held_measure; the model scores 0.65, which is lower"]
+    );
+    assert_eq!(
+        caveats(&[untrained.clone(), skewed(|row, _| if row < 42 { "red" } else { "blue" })]),
         [
-            "always answering \"red\" would score 0.7 in held_measure; the model scores 0.65, which is not clearly better"
+            "always answering \"red\" would score 0.7 in held_measure; the model scores 0.72, which is not clearly better"
         ]
     );
     assert!(caveats(&[untrained, skewed(|row, label| if row < 5 { "blue" } else { label })]).is_empty());
