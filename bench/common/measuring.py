@@ -118,6 +118,10 @@ def rlhf_command(program: Path, params: Json, flags: Json) -> list[str]:
     return [*map(str, command), *(f"--{name}={value}" for name, value in flags.items())]
 
 
+def absolute(path: str) -> Path:
+    return Path(path).resolve()
+
+
 def write_rows(file: Path, rows: Iterable[Json]) -> Path:
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return file

@@ -10,7 +10,18 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from bench.common.measuring import THREADS, Child, Json, Spread, expect, print_table, rlhf_command, scratch, write_rows
+from bench.common.measuring import (
+    THREADS,
+    Child,
+    Json,
+    Spread,
+    absolute,
+    expect,
+    print_table,
+    rlhf_command,
+    scratch,
+    write_rows,
+)
 from bench.everyday.checkpoints import model_of
 from bench.everyday.jobs import JOBS, Job
 from bench.everyday.limits import cpu_name, measure_limits, work_of
@@ -108,10 +119,6 @@ def parse_options() -> argparse.Namespace:
     if options.steps < 2:
         parser.error("--steps: at least 2, since the first is dropped")
     return options
-
-
-def absolute(path: str) -> Path:
-    return Path(path).resolve()
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from bench.common.measuring import RESULTS_HELP, THREADS, Results, RunFailed
+from bench.common.measuring import RESULTS_HELP, THREADS, Results, RunFailed, absolute
 
 from . import rlhf_side
 from .checkpoints import download, model_of
@@ -104,10 +104,6 @@ def parse_options() -> argparse.Namespace:
     if options.model and not (options.model / "config.json").exists():
         parser.error(f"--model: {options.model} has no config.json")
     return options
-
-
-def absolute(path: str) -> Path:
-    return Path(path).resolve()
 
 
 if __name__ == "__main__":
