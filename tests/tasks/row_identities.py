@@ -80,7 +80,7 @@ class EditedEpochs(Scene):
         self.assertEqual((len(set(first)), len(second & kept)), (len(first), second_epoch))
         self.assertLessEqual(set(first[3 * batch :]), kept)
 
-        reported = re.search(r"it leaves out (\d+)", output)
+        reported = re.search(r"it drops an incomplete batch of (\d+)", output)
         self.assertEqual(len(kept - set(first)), int(reported[1]) if reported else 0)
         self.assertLess(len(kept - set(first)), batch)
 
