@@ -13,6 +13,8 @@ from .product_speed import product_speed
 
 # A preloaded library takes precedence over MKL's own test of the vendor.
 VENDOR_TEST = "int mkl_serv_intel_cpu_true(void) { return 1; }"
+# The choice of kernels is saved with each result. If noise changed the choice, `--results` would measure TRL again.
+MIN_SPEEDUP = 1.2
 
 
 @cache
@@ -25,5 +27,6 @@ def fastest_mkl_variables() -> dict[str, str]:
     library = CACHE / "mkl_vendor_test.so"
     CACHE.mkdir(parents=True, exist_ok=True)
     subprocess.run(["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=VENDOR_TEST, text=True, check=True)
-    candidates: list[dict[str, str]] = [{}, {"LD_PRELOAD": str(library)}]
-    return max(candidates, key=lambda variables: product_speed("torch", variables))
+    preloaded = {"LD_PRELOAD": str(library)}
+    is_faster = product_speed("torch", preloaded) > MIN_SPEEDUP * product_speed("torch", {})
+    return preloaded if is_faster else {}

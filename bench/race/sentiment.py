@@ -38,6 +38,7 @@ from bench.common.measuring import (
     write_rows,
 )
 from bench.common.prompts import templated
+from bench.common.trl_process import trl_run
 
 PROGRAM = Path(__file__).with_name("sentiment.rlhf")
 PROMPT_WORDS = 4
@@ -182,7 +183,7 @@ def rlhf(race: Race) -> Json:
 def trl(precision: str, race: Race) -> Json:
     with scratch() as folder:
         settings = params(race, folder) | {"seed": race.seed, "precision": precision}
-        return follow(race, Child([sys.executable, "-m", "bench.trl_side.sentiment_race", json.dumps(settings)]))
+        return follow(race, trl_run("sentiment_race", json.dumps(settings)))
 
 
 def params(race: Race, folder: Path) -> Json:

@@ -6,7 +6,6 @@ Each side shuffles the sums itself. Times are measured by this script, and exclu
 
 import argparse
 import os
-import sys
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import asdict, dataclass
@@ -28,6 +27,7 @@ from bench.common.measuring import (
     say,
     scratch,
 )
+from bench.common.trl_process import trl_run
 
 DTYPES = ["f32", "bf16"]
 PRECISIONS = ["f32", "bf16 autocast", "bf16 weights"]
@@ -78,7 +78,7 @@ def rlhf(dtype: str, race: SumsRace) -> Json:
 def trl(precision: str, race: SumsRace) -> Json:
     with scratch() as folder:
         arguments = [race.base, race.seed, precision, folder]
-        return follow(race, Child([sys.executable, "-m", "bench.trl_side.sums_race", *arguments]))
+        return follow(race, trl_run("sums_race", *arguments))
 
 
 def follow(race: SumsRace, child: Child) -> Json:

@@ -35,6 +35,7 @@ from bench.common.measuring import (
     scratch,
     write_rows,
 )
+from bench.common.trl_process import trl_run
 
 from .short_jobs import JOBS, arithmetic, rows
 
@@ -166,7 +167,7 @@ def rlhf(training: Training, dtype: str) -> Json:
 
 def trl(training: Training, precision: str) -> Json:
     arguments = [training.job, training.model, training.steps, training.device, precision]
-    return timed(training, Child([sys.executable, "-m", "bench.trl_side.step", *arguments]))
+    return timed(training, trl_run("step", *arguments))
 
 
 def timed(training: Training, child: Child) -> Json:

@@ -5,13 +5,13 @@ The first step is not counted.
 """
 
 import argparse
-import sys
 from itertools import pairwise
 from pathlib import Path
 
 from huggingface_hub import snapshot_download
 
 from bench.common.measuring import THREADS, Child, Spread, expect, print_table, rlhf_run, scratch
+from bench.common.trl_process import trl_run
 
 PROGRAM = Path(__file__).with_name("vision.rlhf")
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
@@ -31,7 +31,7 @@ def main() -> None:
     options = parser.parse_args()
 
     model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    theirs = step_seconds(Child([sys.executable, "-m", "bench.trl_side.vision", model, options.steps + 1]))
+    theirs = step_seconds(trl_run("vision", model, options.steps + 1))
     with scratch() as folder:
         flags = {
             "iterations": options.steps + 1,
