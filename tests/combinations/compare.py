@@ -32,6 +32,7 @@ F32 = Tolerance(first_iteration=5e-5, later=5e-4, floor=0.1, drift=1e-4, routing
 # Qwen4 gates its n-grams by the root of a score. Its derivative is unbounded near 0, where it magnifies the score's rounding.
 # tests/reference/qwen4_gate_rounding.py shows this in transformers alone. Over 200 batches, its gradient norm in f32 is up to
 # 1.1e-2 away from that in f64, with a median of 1e-6. With a bounded derivative, the largest error is 2e-7.
+# A rare batch can therefore exceed this bound without a fault in rlhf.
 ROOT_GATE_GRAD_NORM = 1e-2
 ROOT_GATE_FAMILIES = ["qwen4-moe", "vision/qwen4_moe"]
 ADAM_8BIT = Tolerance(first_iteration=2e-3, later=2e-2, floor=0.1, drift=1e-3, routing=0.1, update=0.25)
