@@ -68,14 +68,14 @@ impl<'a> WorkItem<'a> {
     /// `values`, are prefetched.
     pub fn score(&mut self, keys: usize, values: usize, q: &[f32]) {
         let dim = self.cache.shape.dim;
-        for run in 0..self.runs.len() {
+        for index in 0..self.runs.len() {
             // The last panels of a run prefetch those that are read after it. Otherwise a short span would mostly wait.
-            let after_run = match self.runs.get(run + 1) {
+            let after_run = match self.runs.get(index + 1) {
                 Some(next) => next.longest.key_panels(self.cache, keys, 0),
                 None => self.runs[0].longest.value_panels(self.cache, values, 0, 0),
             };
 
-            let Run { queries, longest, scores, pitch, .. } = &mut self.runs[run];
+            let Run { queries, longest, scores, pitch, .. } = &mut self.runs[index];
             let sums = &mut self.sums[queries.clone()];
             let mut panels = longest.key_panels(self.cache, keys, 0);
             for first in (0..longest.len).step_by(PANELS * LANES) {
@@ -124,9 +124,10 @@ impl<'a> WorkItem<'a> {
     pub fn average_values(&mut self, values: usize) -> Vec<f32> {
         let shape = self.cache.shape;
         let mut results = vec![0.0; self.sums.len() * shape.dim];
-        for run in 0..self.runs.len() {
-            let next_span = self.runs[(run + 1).min(self.runs.len() - 1)].longest;
-            let Run { queries, longest, scores, pitch, .. } = &mut self.runs[run];
+        for index in 0..self.runs.len() {
+            // The last run has no successor, so it prefetches its own values again.
+            let next_span = self.runs[(index + 1).min(self.runs.len() - 1)].longest;
+            let Run { queries, longest, scores, pitch, .. } = &mut self.runs[index];
             let sums = &mut self.sums[queries.clone()];
             let weights = Lanes::floats_mut(scores);
             for first_panel in (0..shape.value_panel_count()).step_by(PANELS) {

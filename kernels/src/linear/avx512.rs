@@ -10,7 +10,7 @@ use std::arch::x86_64::*;
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::avx512_few::{self, LikeInput, WidenedPair};
+use super::avx512_few::{self, PlainWord, WidenedPair};
 use super::{Block, FEW, with_f32};
 use crate::avx512::{has_bf16, is_available, madd};
 use crate::math::round_to_bf16;
@@ -96,7 +96,7 @@ impl<'a> Words<'a> {
         }
         if whole_panels.end < panels.end {
             let out = &mut out[whole_panels.len()][..w.rows];
-            // Three groups of features are a whole block. Their sums fit in the registers for up to four rows.
+            // NF4 weights take three groups of features at a time if their sums fit in the registers, as for up to four rows.
             match self.few_rows.len() / self.depth {
                 1 => self.multiply_few_rows::<1, 3>(w, out),
                 2 => self.multiply_few_rows::<2, 3>(w, out),
@@ -117,7 +117,7 @@ impl<'a> Words<'a> {
             row_bytes,
         };
 
-        // SAFETY: a `Words` exists only on a CPU with the instructions, and each row has `depth` words.
+        // SAFETY: a `Words` exists only on a CPU with the instructions, and each weight row has `depth` words.
         unsafe {
             match w.elements {
                 Elements::Bf16(_) if self.terms == 2 => wide_bf16(x, self.depth, in_place, out),
@@ -132,19 +132,19 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// Multiplies the last panel, which has `R` rows. With NF4 weights, `G` groups of features are computed together.
+    /// Multiplies the last panel, which is padded to `R` rows. With NF4 weights, `G` groups of features are computed together.
     fn multiply_few_rows<const R: usize, const G: usize>(&self, w: &Matrix, out: &mut [Lanes]) {
         let x = self.few_rows.as_chunks::<R>().0;
-        // SAFETY: a `Words` exists only on a CPU with the instructions, and each row has a weight for every input.
+        // SAFETY: a `Words` exists only on a CPU with the instructions, and each weight row has a weight for every input.
         unsafe {
             match w.elements {
-                Elements::F32(w) => avx512_few::multiply_f32::<LikeInput<1>, R>(x, w.as_ptr(), out),
+                Elements::F32(w) => avx512_few::multiply_f32::<PlainWord<1>, R>(x, w.as_ptr(), out),
                 Elements::Bf16(w) if self.terms == 2 => avx512_few::multiply_bf16(x, w.as_ptr().cast(), out),
                 Elements::Bf16(w) | Elements::F32InBf16(w) if x.len().is_multiple_of(2) => {
                     avx512_few::multiply_f32::<WidenedPair, R>(x, w.as_ptr().cast(), out)
                 }
                 Elements::Nf4(w) if w.has_whole_blocks() => avx512_few::multiply_nf4::<R, G>(x, w.blocks(), out),
-                elements => with_f32(elements, |w| avx512_few::multiply_f32::<LikeInput<1>, R>(x, w.as_ptr(), out)),
+                elements => with_f32(elements, |w| avx512_few::multiply_f32::<PlainWord<1>, R>(x, w.as_ptr(), out)),
             }
         }
     }

@@ -28,12 +28,12 @@ pub(super) trait WeightWord {
 }
 
 /// A word in the input's own format: one f32 or, with two `TERMS`, a pair of bf16.
-pub(super) struct LikeInput<const TERMS: usize>;
+pub(super) struct PlainWord<const TERMS: usize>;
 
 /// A pair of bf16 weights that are multiplied by inputs in f32.
 pub(super) struct WidenedPair;
 
-impl<const TERMS: usize> WeightWord for LikeInput<TERMS> {
+impl<const TERMS: usize> WeightWord for PlainWord<TERMS> {
     const ENTRIES: usize = 1;
 
     #[inline(always)]
@@ -56,8 +56,8 @@ impl WeightWord for WidenedPair {
             let word = _mm512_castps_si512(word);
             let even = _mm512_slli_epi32::<16>(word);
             let odd = _mm512_and_si512(word, _mm512_set1_epi32(-1 << 16));
-            LikeInput::<1>::add(&x[..1], _mm512_castsi512_ps(even), sums);
-            LikeInput::<1>::add(&x[1..], _mm512_castsi512_ps(odd), sums);
+            PlainWord::<1>::add(&x[..1], _mm512_castsi512_ps(even), sums);
+            PlainWord::<1>::add(&x[1..], _mm512_castsi512_ps(odd), sums);
         }
     }
 }
@@ -79,29 +79,29 @@ pub(super) unsafe fn multiply_f32<W: WeightWord, const R: usize>(x: &[[f32; R]],
 #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
 pub(super) unsafe fn multiply_bf16<const R: usize>(x: &[[f32; R]], w: *const f32, out: &mut [Lanes]) {
     // SAFETY: the caller's promise.
-    unsafe { multiply::<LikeInput<2>, R>(x, w, out) }
+    unsafe { multiply::<PlainWord<2>, R>(x, w, out) }
 }
 
 /// `out[n][row] = Σ_k w[n][k] · x[k][row]` for `R` rows. The other lanes become 0. This function is inlined, so that it is
 /// compiled for its caller's instruction set.
 ///
 /// # Safety
-/// The CPU has the instructions, and `w` points at `out.len()` rows of `x.len() / W::ENTRIES` words.
+/// The CPU has the instructions, and `w` points at `out.len()` weight rows of `x.len() / W::ENTRIES` words.
 #[inline(always)]
 unsafe fn multiply<W: WeightWord, const R: usize>(x: &[[f32; R]], w: *const f32, out: &mut [Lanes]) {
     let depth = x.len() / W::ENTRIES;
     let (whole, rest) = x.split_at(depth / WORDS * WORDS * W::ENTRIES);
     for (group, out) in out.chunks_mut(WORDS).enumerate() {
         let w = w.wrapping_add(group * WORDS * depth);
-        // The last row is repeated as padding.
+        // The last weight row is repeated as padding.
         let rows: [*const f32; WORDS] = from_fn(|n| w.wrapping_add(n.min(out.len() - 1) * depth));
 
-        // SAFETY: each row has a word for every `W::ENTRIES` entries of `x`.
+        // SAFETY: each weight row has a word for every `W::ENTRIES` entries of `x`.
         unsafe {
             let mut sums = [_mm512_setzero_ps(); R];
             for (x, k) in whole.chunks_exact(WORDS * W::ENTRIES).zip((0..).step_by(WORDS)) {
                 let words = load_transposed(|n| rows[n].add(k).cast(), size_of::<__m512>());
-                // The next sixteen rows are prefetched in address order, one cache line per step to avoid bursts.
+                // The next group is prefetched in address order, one cache line per step to avoid bursts.
                 let next_group = w.wrapping_add(WORDS * (depth + k));
                 // Unrolled by hand, so that the weights stay in registers.
                 macro_rules! steps {
@@ -137,7 +137,7 @@ pub(super) fn multiply_nf4<const R: usize, const G: usize>(x: &[[f32; R]], block
     // A transposed block has its scale in the first word, and its codes in the next eight.
     let mut words = [[_mm512_setzero_ps(); G]; BYTES / size_of::<f32>()];
     for (blocks, out) in blocks.chunks(G * WORDS * pitch).zip(out.chunks_mut(G * WORDS)) {
-        // The last row is repeated as padding.
+        // The last weight row is repeated as padding.
         let row = |n: usize| blocks[n.min(out.len() - 1) * pitch..].as_ptr();
         let groups: [[_; WORDS]; G] = from_fn(|group| from_fn(|n| row(group * WORDS + n)));
 
@@ -145,7 +145,7 @@ pub(super) fn multiply_nf4<const R: usize, const G: usize>(x: &[[f32; R]], block
         for (column, x) in x.iter().enumerate() {
             for (group, rows) in groups.iter().enumerate() {
                 prefetch(blocks.as_ptr_range().end.wrapping_add((column * G + group) * WORDS), WORDS);
-                // SAFETY: each row has `pitch` blocks.
+                // SAFETY: each weight row has `pitch` blocks.
                 let loaded = unsafe { load_transposed(|n| rows[n].add(column).cast(), BYTES) };
                 for (words, word) in words.iter_mut().zip(loaded) {
                     words[group] = word;

@@ -165,7 +165,7 @@ fn f32_microkernels_are_bit_identical() {
 /// Where the CPU has AVX-512, no other test reaches the kernels of AVX2.
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn kernels_of_each_format_and_instruction_set_are_bit_identical_to_whole_panels() {
+fn block_with_f32_inputs_is_bit_identical_across_formats_and_instruction_sets() {
     for (features, inputs) in [(FEATURES, 192), (32, 72), (13, 33), (13, 64)] {
         assert_kernels_are_bit_identical(features, inputs);
     }
