@@ -322,7 +322,7 @@ impl Tally {
         }
     }
 
-    /// The end of a message, such as `, and in 2 more rows`; empty for a single row.
+    /// The end of a message, such as ` (also in 2 more rows)`; empty for a single row.
     pub fn more(&self) -> String {
         match self.count {
             0 | 1 => String::new(),
