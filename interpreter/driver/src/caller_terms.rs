@@ -5,7 +5,7 @@ use rlhf_lang::diag::{Code, Diagnostic, Label};
 use rlhf_lang::graph::Param;
 use rlhf_lang::overrides::COMMAND_LINE;
 use rlhf_lang::settings::Setting;
-use rlhf_lang::source::{FileId, Source, Sources, Span};
+use rlhf_lang::source::{FileId, Source, Sources, Span, is_shipped_library};
 use rlhf_lang::syntax::ast::ItemKind;
 
 use crate::python_objects::{FROM_PYTHON, split_stored};
@@ -17,7 +17,7 @@ pub fn redirect_to_arguments(program: &Program, compiled: &mut Compiled) {
         let is_written = program.params.iter().any(|(name, _)| *name == given.name);
         let param = compiled.params.iter().find(|param| param.name == given.name);
         for region in param.filter(|_| is_written).map_or(vec![], |param| overridden_regions(compiled, param)) {
-            let is_library = rlhf_stdlib::declarations(&compiled.sources.get(region.file).name).is_some();
+            let is_library = is_shipped_library(&compiled.sources.get(region.file).name);
             if is_library || region.file == compiled.file.id && program.is_shipped() {
                 compiled.sources.redirect(region, given.span);
             }

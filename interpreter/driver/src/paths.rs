@@ -16,7 +16,7 @@ use rlhf_lang::graph::{
     Const, Data, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths, name_in_task,
 };
 use rlhf_lang::settings::Setting;
-use rlhf_lang::source::{FileId, Span};
+use rlhf_lang::source::{FileId, Span, is_shipped_library};
 use rlhf_lang::syntax::{ast, parse};
 use rlhf_workers::process::UserCode;
 
@@ -210,13 +210,13 @@ impl<'p> PathResolver<'p> {
         let folder = &self.program.folder;
         let source =
             compiled.sources.get(Some(file).filter(|file| compiled.tasks.contains(file) && *file != compiled.file.id)?);
-        let task_folder = match rlhf_stdlib::declarations(&source.name) {
+        let task_folder = match source.name.as_str() {
             // A shipped task, whose files may have to be unpacked.
-            Some(_) if shipped_data::is_complete(&source.text, folder) => return None,
-            Some(_) => shipped_data::folder(&source.text),
+            name if is_shipped_library(name) && shipped_data::is_complete(&source.text, folder) => return None,
+            name if is_shipped_library(name) => shipped_data::folder(&source.text),
             // A task that Python gives as text has no folder of its own.
-            None if split_stored(&source.name).is_some() => ".".into(),
-            None => disk::parent(&files::within(folder, &source.name)),
+            name if split_stored(name).is_some() => ".".into(),
+            name => disk::parent(&files::within(folder, name)),
         };
         task_folder.canonicalize().ok().filter(|task_folder| !is_same_file(task_folder, folder))
     }
@@ -378,7 +378,7 @@ fn is_same_file(first: &Path, second: &Path) -> bool {
 fn task_with_default(compiled: &Compiled, param: &Param) -> Option<FileId> {
     let span = task_default(compiled, &param.name)?;
     let source = compiled.sources.get(span.file);
-    let is_users = rlhf_stdlib::declarations(&source.name).is_none();
+    let is_users = !is_shipped_library(&source.name);
     (is_users && Some(source.slice(span)) == param.default.as_deref()).then_some(span.file)
 }
 

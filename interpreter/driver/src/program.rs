@@ -8,7 +8,7 @@ use rlhf_base::{disk, secrets};
 use rlhf_lang::compile::{self, Compiled, Request};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Const, Graph};
-use rlhf_lang::source::Sources;
+use rlhf_lang::source::{Sources, is_shipped_library};
 use rlhf_plan::job::PROGRAM;
 
 use crate::params::{Origin, Params};
@@ -256,7 +256,7 @@ impl Program {
     pub fn imported_text(&self, path: &str) -> Option<String> {
         let stored = self.libraries.iter().find(|(file, _)| file == path);
         let stored = stored.map(|(_, text)| text.clone());
-        if stored.is_some() || rlhf_stdlib::declarations(path).is_some() {
+        if stored.is_some() || is_shipped_library(path) {
             return stored;
         }
 
@@ -312,6 +312,11 @@ pub(crate) fn overrides_of(graph: &Graph) -> Overrides {
         .filter(|param| param.overridden)
         .map(|param| (param.name.clone(), given(&param.value)))
         .collect()
+}
+
+/// Whether an imported text is a module of standard functions, which a resumed run takes from the current version.
+pub(crate) fn follows_upgrades(library: &str) -> bool {
+    rlhf_stdlib::module(library).is_some()
 }
 
 /// Returns the text of a shipped algorithm.

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
 
+use crate::Program;
+
 /// Returns the folder from which a shipped program, given by its text, reads its data. That is the working directory if
 /// it has any of the files. Otherwise the files are unpacked into the first cache that can be written.
 pub fn folder(program: &str) -> PathBuf {
@@ -18,12 +20,12 @@ pub fn folder(program: &str) -> PathBuf {
     unpacked.unwrap_or(working_dir)
 }
 
-/// Unpacks a resumed run's data again if its `folder` is in a cache, which may have been cleared since. Existing files
+/// Unpacks a resumed run's data again if its folder is in a cache, which may have been cleared since. Existing files
 /// are not overwritten, since the run may have begun with the data of an earlier version.
-pub fn restore(program: &str, folder: &Path) {
-    if caches().any(|cache| Some(&*cache) == folder.parent()) {
+pub fn restore(program: &Program) {
+    if caches().any(|cache| Some(&*cache) == program.folder.parent()) {
         // The data check reports files that could not be written.
-        let _ = unpack_missing(program, folder);
+        let _ = program.texts().try_for_each(|text| unpack_missing(text, &program.folder));
     }
 }
 

@@ -3,6 +3,7 @@
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, Reward, RewardSource};
+use crate::source::is_shipped_library;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
@@ -32,7 +33,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
 
         let name = &reward.name;
-        let is_in_library = rlhf_stdlib::declarations(&analysis.sources.get(reward.span.file).name).is_some();
+        let is_in_library = is_shipped_library(&analysis.sources.get(reward.span.file).name);
         let help = if is_in_library {
             let overrides = options.iter().map(|(option, value)| format!("{name}.{option}={value}"));
             format!("pass `{}`: {meaning}", Vec::from_iter(overrides).join(" "))

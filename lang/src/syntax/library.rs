@@ -3,6 +3,7 @@
 //! It is larger than most programs, and a program uses little of it. Its modules are formatted, so every item starts at
 //! the beginning of a line.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use super::ast::{File, Fn, Item, ItemKind, Name};
@@ -13,7 +14,7 @@ use crate::source::{FileId, Span};
 /// A module of the standard library: functions and imports.
 pub struct Library {
     file: FileId,
-    text: &'static str,
+    text: Cow<'static, str>,
     functions: Vec<LazyFn>,
     /// The items other than functions.
     pub rest: File,
@@ -27,10 +28,10 @@ struct LazyFn {
 
 impl Library {
     /// Finds the functions of a module's text.
-    pub fn of(file: FileId, text: &'static str) -> Self {
+    pub fn of(file: FileId, text: Cow<'static, str>) -> Self {
         let mut functions = vec![];
         let mut items = vec![];
-        for range in pieces(text) {
+        for range in pieces(&text) {
             match text[range.clone()].strip_prefix("fn ") {
                 Some(rest) => {
                     let length = rest.find('(').unwrap_or(rest.len());
@@ -40,7 +41,7 @@ impl Library {
                         range,
                     });
                 }
-                None => items.push(item(file, text, range)),
+                None => items.push(item(file, &text, range)),
             }
         }
         Library {
@@ -64,11 +65,39 @@ impl Library {
     /// A function, parsed.
     pub fn function(&self, i: usize) -> Option<Fn> {
         let f = self.functions.get(i)?;
-        match item(self.file, self.text, f.range.clone()).kind {
+        match item(self.file, &self.text, f.range.clone()).kind {
             ItemKind::Fn(f) => Some(f),
             _ => None,
         }
     }
+
+    /// Each name that the module exports, with the text of an item that defines only that name.
+    fn definitions(&self) -> Vec<(&str, String)> {
+        let mut definitions = vec![];
+        for item in &self.rest.items {
+            let ItemKind::Use(import) = &item.kind else { continue };
+            let (start, _) = self.text[item.span.range()].split_once('{').unwrap_or_default();
+            definitions.extend(import.names.iter().map(|name| (&*name.text, format!("{start}{{ {} }}\n", name.text))));
+        }
+        definitions.extend(self.functions.iter().map(|f| (&*f.name.text, self.text[f.range.clone()].to_string())));
+        definitions
+    }
+}
+
+/// The `shipped` text of a module, followed by the functions and imports that only a run's `stored` copy of it has. A
+/// resumed run thereby gets today's corrections, and still finds a function that is no longer shipped.
+pub(crate) fn with_retired_items(shipped: &'static str, stored: String) -> String {
+    let current = Library::of(FileId(0), shipped.into());
+    let current = current.definitions();
+    let stored = Library::of(FileId(0), stored.into());
+
+    let mut text = shipped.to_string();
+    for (name, definition) in stored.definitions() {
+        if current.iter().all(|(known, _)| *known != name) {
+            text += &definition;
+        }
+    }
+    text
 }
 
 /// The byte range of each item, up to the start of the next.

@@ -259,6 +259,18 @@ fn stored_settings_without_implicit_options_keep_their_meaning() {
 }
 
 #[test]
+fn stored_module_supplies_only_the_names_that_are_no_longer_shipped() {
+    let program = shipped("grpo").replace("std.kl { k3 }", "std.kl { k3, retired, whiten }");
+    let program = program.replace("log reward: mean(r)", "log reward: mean(retired(whiten(r, [B, G])))");
+    // The stored `k3` does not compile, so the shipped one must replace it.
+    let stored = "use std.advantage { whiten }\nfn k3(x: float[..]) = missing\nfn retired(x: float[..]) = k3(x, x)\n";
+    let load = |path: &str| (path == "std.kl").then(|| stored.to_string());
+
+    let compiled = compile(&Request { name: "grpo.rlhf", text: &program, overrides: &[], load: &load });
+    assert!(compiled.graph.is_some(), "{:?}", compiled.diagnostics);
+}
+
+#[test]
 fn new_setting_that_feeds_an_option_needs_only_its_declaration() {
     let shipped_settings = rlhf_stdlib::declarations("std.settings").expect("it is shipped");
     let settings =

@@ -11,7 +11,7 @@ fn lazy_parse_equals_full_parse_for_every_module() {
         let text = rlhf_stdlib::module(name).expect("it is listed");
         let (whole, diagnostics) = parse(FileId(3), text);
         assert!(diagnostics.is_empty(), "{name}: {diagnostics:?}");
-        let library = Library::of(FileId(3), text);
+        let library = Library::of(FileId(3), text.into());
         let mut functions = 0;
         for Item { kind, span, .. } in &whole.items {
             match kind {

@@ -1,8 +1,10 @@
-//! `--continue` and sweeps, after an upgrade has changed a shipped program.
+//! Stored runs and sweeps, after an upgrade has changed or removed what is shipped.
 
 use std::process::Command;
 
-use rlhf_test_support::Scene;
+use rlhf_base::save_index::SaveIndex;
+use rlhf_test_support::{Scene, root};
+use serde_json::Value;
 
 const PROGRAM: &str = r#"
 param lr: float in 0..1 = 1e-3
@@ -61,4 +63,85 @@ fn sweep_extended_after_an_upgrade_runs_the_stored_program() {
     ship(&scene, &PROGRAM.replace("1e-3", "1e-4"));
     expect(&scene, "sweep sft batch=1,2,3 --out sweep", 0, "stored copy");
     assert_eq!(scene.read("sweep/batch=3/seed-0/program.rlhf"), PROGRAM);
+}
+
+/// A scene with `tests/stored/shipped-0.4.0`: two runs of shipped programs after two of their four iterations, and their
+/// inputs. In the sample, `FOLDER` stands for the folder in which they ran.
+fn scene_with_released_runs() -> Scene {
+    let scene = Scene::new();
+    let sample = root().join("tests/stored/shipped-0.4.0/.");
+    assert!(Command::new("cp").arg("-R").arg(sample).arg(scene.path("")).status().unwrap().success());
+
+    let folder = scene.path("").canonicalize().unwrap().display().to_string();
+    for run in ["ppo_ema", "command"] {
+        let located = |file: &str| scene.read(&format!("{run}/{file}")).replace("FOLDER", &folder);
+        for file in ["manifest.json", "job.json"] {
+            scene.write(&format!("{run}/{file}"), &located(file));
+        }
+        let mut index = SaveIndex::open(&scene.path(run).join("resume-state")).unwrap().unwrap();
+        index.write("job.json", &located("resume-state/job.json")).unwrap();
+        index.finish().unwrap();
+    }
+    scene
+}
+
+/// The expected values are those of version 0.4.0 without a break.
+#[test]
+fn shipped_programs_of_0_4_0_resume_to_the_results_of_that_version() {
+    let scene = scene_with_released_runs();
+    for (run, metric, expected) in [
+        ("ppo_ema", "score", [3.0, 3.75, 3.5, 4.375]),
+        ("ppo_ema", "kl", [0.0, 0.055_771, 0.128_144, 2.017_499]),
+        ("command", "reward", [2.25, 2.0, 2.125, 2.5]),
+        ("command", "kl", [0.0, 0.010_113, 0.058_527, 0.073_043]),
+    ] {
+        if scene.metrics(run, "step").len() < expected.len() {
+            scene.train(&["--resume", run]);
+        }
+        let steps = scene.metrics(run, "step");
+        assert_eq!(steps.len(), expected.len());
+        for (step, expected) in steps.iter().zip(expected) {
+            let value = step["metrics"][metric].as_f64().unwrap();
+            assert!((value - expected).abs() < 1e-3, "{run}, {metric}: {value} and {expected}");
+        }
+    }
+}
+
+/// Replaces a text in the copies of a run's program and libraries, as if an earlier version had shipped them so.
+fn rewrite_copies(scene: &Scene, run: &str, old: &str, new: &str) {
+    let path = format!("{run}/manifest.json");
+    let mut manifest: Value = serde_json::from_str(&scene.read(&path).replace(old, new)).unwrap();
+    let rewrite = |copy: &str| {
+        let copy = format!("{run}/{copy}");
+        let text = scene.read(&copy).replace(old, new);
+        let copy = copy.replace(old, new);
+        scene.write(&copy, &text);
+        Value::from(rlhf_driver::run_dir::manifest::sha256(&text))
+    };
+
+    manifest["program"]["sha256"] = rewrite("program.rlhf");
+    for library in manifest["libraries"].as_array_mut().unwrap() {
+        library["sha256"] = rewrite(&library["copy"].as_str().unwrap().replace(new, old));
+    }
+    scene.write(&path, &manifest.to_string());
+}
+
+#[test]
+fn stored_run_outlives_its_task_and_its_standard_functions() {
+    let scene = Scene::new();
+    let words = "grpo sums=sums.jsonl base=./model batch=2 group=2 limit=4 steps=3 held=none";
+    scene.train(&Vec::from_iter(format!("{words} --out whole").split(' ')));
+    scene.train(&Vec::from_iter(format!("{words} --out run --iterations 1").split(' ')));
+
+    rewrite_copies(&scene, "run", "task.sums", "task.retired");
+    rewrite_copies(&scene, "run", "std.ppo", "std.retired");
+    rewrite_copies(&scene, "run", "group_relative", "retired_advantage");
+
+    // The branch has to store the retired texts in turn.
+    scene.train(&["--from", "run", "--out", "branch", "--iterations", "2"]);
+    for run in ["run", "branch"] {
+        scene.train(&["--resume", run]);
+        let weights = scene.bytes(&format!("{run}/policy/model.safetensors"));
+        assert!(weights == scene.bytes("whole/policy/model.safetensors"), "{run}");
+    }
 }

@@ -384,10 +384,9 @@ fn open_records(
         summary.resumed_steps = summary.steps.len();
         manifest
     } else {
-        // The first source is the program; standard library modules come with the version.
+        // The first source is the program.
         let texts = validated.sources.iter().skip(1).map(|(_, source)| source);
         let libraries: Vec<_> = texts
-            .filter(|source| rlhf_stdlib::module(&source.name).is_none())
             .filter(|source| source.name != rlhf_lang::overrides::COMMAND_LINE)
             .filter(|source| validated.program.origins.iter().all(|(_, origin)| origin.file.name != source.name))
             .filter(|source| Some(Path::new(&source.name)) != options.placement.plan.as_deref())

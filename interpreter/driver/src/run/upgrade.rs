@@ -9,6 +9,7 @@ use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{Graph, NodeKind, Op, Reward, Sampling, TextOp};
 use rlhf_lang::source::is_shipped_library;
 
+use crate::program::follows_upgrades;
 use crate::{Program, RunDir, shipped_data};
 
 /// The program of the current command, with its shipped texts replaced by the run's stored copies.
@@ -28,17 +29,27 @@ impl BeforeUpgrade {
         if is_shipped_program(current, &stored) && !same_code(&stored.text, &current.text) {
             changed.push(format!("`{}`", current.stem));
             program.text = stored.text;
-            shipped_data::restore(&program.text, &program.folder);
         }
 
-        let sources = current.compile().sources;
+        let compiled = current.compile();
+        let sources = &compiled.sources;
         for (name, text) in stored.libraries.into_iter().filter(|(name, _)| is_shipped_library(name)) {
-            if sources.iter().any(|(_, source)| source.name == name && !same_code(&source.text, &text)) {
+            let has_changed = sources.iter().any(|(_, source)| source.name == name && !same_code(&source.text, &text));
+            if has_changed && !follows_upgrades(&name) {
                 changed.push(format!("`{name}`"));
             }
             program.libraries.push((name, text));
         }
-        (!changed.is_empty()).then_some(BeforeUpgrade { program, changed })
+
+        // The user's own program, or a task that it names, may need a text that is no longer shipped.
+        if changed.is_empty() && compiled.graph.is_none() && program.compile().graph.is_some() {
+            changed.push("standard library".into());
+        }
+        if changed.is_empty() {
+            return None;
+        }
+        shipped_data::restore(&program);
+        Some(BeforeUpgrade { program, changed })
     }
 
     pub fn notice(&self, dir: &Path) -> String {

@@ -136,7 +136,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
 
     // A stored template whose secrets cannot be decrypted here is read from its file again.
     earlier.job.templates.retain(|_, text| !secrets::is_sealed(text));
-    shipped_data::restore(&earlier.program.text, &earlier.program.folder);
+    shipped_data::restore(&earlier.program);
     let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;
     if let Some(earlier) = &validated.earlier {
         notices.extend(unscored_notices(&earlier.job.graph, &validated.graph));

@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 
 use super::{RunDir, inputs, unreadable};
 use crate::launch::LIBTORCH;
+use crate::program::follows_upgrades;
 use crate::{Error, Program, Result, program};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -122,7 +123,7 @@ pub struct RunOutcome {
 }
 
 impl Manifest {
-    /// Writes the manifest of a new run and, beside it, the texts of the program and of its own libraries.
+    /// Writes the manifest of a new run and, beside it, the texts of the program and of everything that it imports.
     pub fn create(
         job: &Job,
         program: &Program,
@@ -289,7 +290,7 @@ impl Manifest {
     pub fn settings(&self) -> Vec<(String, String)> {
         let program = &self.program;
         let mut entries = vec![("program".into(), format!("{} ({:.8})", program.name, program.sha256))];
-        for library in &self.libraries {
+        for library in self.libraries.iter().filter(|library| !follows_upgrades(&library.file)) {
             entries.push((library.file.clone(), format!("{:.8}", library.sha256)));
         }
         entries.extend(self.param_texts());

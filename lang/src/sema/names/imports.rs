@@ -1,5 +1,6 @@
 //! Loading of modules, their imports, and the definition of their names.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -11,7 +12,7 @@ use crate::sema::task::mixture::listed_tasks;
 use crate::sema::{PROGRAM, Sema};
 use crate::source::{Source, Span};
 use crate::spelling::nearest;
-use crate::syntax::library::Library;
+use crate::syntax::library::{Library, with_retired_items};
 
 use super::modules::Module;
 
@@ -85,14 +86,23 @@ impl Sema<'_> {
 
     /// The functions of the prelude, in scope everywhere. It is always module 1.
     pub(crate) fn add_prelude(&mut self) {
-        let text = rlhf_stdlib::module("std.prelude").unwrap_or_default();
+        let text = self.library_text("std.prelude").unwrap_or_default();
         let index = self.add_library("std.prelude", text);
         self.modules[index].is_importing = false;
     }
 
+    /// The text of a module of functions, with what a stored run's copy adds to it.
+    fn library_text(&self, path: &str) -> Option<Cow<'static, str>> {
+        let shipped = rlhf_stdlib::module(path);
+        match Some(path).filter(|path| path.starts_with("std.")).and_then(self.load) {
+            Some(stored) => Some(with_retired_items(shipped.unwrap_or_default(), stored).into()),
+            None => shipped.map(Cow::from),
+        }
+    }
+
     /// Adds a module of the standard library.
-    fn add_library(&mut self, name: &str, text: &'static str) -> usize {
-        let id = self.sources.add(Source::new(name, text));
+    fn add_library(&mut self, name: &str, text: Cow<'static, str>) -> usize {
+        let id = self.sources.add(Source::new(name, &*text));
         let library = Library::of(id, text);
         let index = self.adopt(name, library.rest.clone());
         for (item, name) in library.names().enumerate() {
@@ -166,7 +176,7 @@ impl Sema<'_> {
             return self.load_declarations(path);
         }
 
-        let Some(text) = rlhf_stdlib::module(path) else {
+        let Some(text) = self.library_text(path) else {
             let modules = rlhf_stdlib::modules();
             let mut error = Diagnostic::error(Code::Import, span, format!("no module `{path}`"));
             error = match nearest(path, modules.iter().copied()) {

@@ -27,8 +27,8 @@ impl Sema<'_> {
         if let Some(known) = self.modules.index_of(path) {
             return Some(known);
         }
-        let shipped = rlhf_stdlib::declarations(path)?;
-        let module = self.add_module(path, (self.load)(path).as_deref().unwrap_or(shipped));
+        let stored = (self.load)(path);
+        let module = self.add_module(path, stored.as_deref().or(rlhf_stdlib::declarations(path))?);
         self.imports(module);
 
         if path == "std.settings" {

@@ -5,6 +5,7 @@ use crate::ide::{DefKind, Names};
 use crate::reference::{self, Chapter};
 use crate::sema::{PROGRAM, Sema};
 use crate::settings::Setting;
+use crate::source::is_shipped_library;
 use crate::spelling::nearest;
 
 impl Sema<'_> {
@@ -14,7 +15,7 @@ impl Sema<'_> {
         let is_alone = task.module == PROGRAM;
         let rows = task.rows.name.span;
         let module = &self.modules[task.module];
-        if rlhf_stdlib::declarations(&module.name).is_some() {
+        if is_shipped_library(&module.name) {
             return None;
         }
 

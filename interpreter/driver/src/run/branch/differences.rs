@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::error::as_warning;
+use crate::program::follows_upgrades;
 use crate::run::dependencies::{self, Dependencies};
 use crate::run_dir::extension::length;
 use crate::run_dir::inputs;
@@ -222,7 +223,7 @@ impl<'a> Comparison<'a> {
             self.found.changed.push(format!("`{}` was edited", self.program.name));
         }
 
-        for (_, source) in self.program.compile().sources.iter() {
+        for (_, source) in self.program.compile().sources.iter().filter(|(_, source)| !follows_upgrades(&source.name)) {
             if stored.libraries.iter().any(|(name, text)| *name == source.name && !same_code(text, &source.text)) {
                 self.found.changed.push(format!("`{}` was edited", source.name));
             }

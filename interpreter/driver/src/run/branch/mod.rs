@@ -91,7 +91,7 @@ impl Branch {
     pub(super) fn check(&self, options: &RunOptions) -> Result<(StoredRun, NewBranch)> {
         let mut state = self.from.read()?;
         check_state(&state)?;
-        shipped_data::restore(&state.program.text, &state.program.folder);
+        shipped_data::restore(&state.program);
         let (before, _) = state.program.compile_graph(NO_STEP)?;
 
         // The program gets the form of a stored one, so that it equals that of a process which finds the branch on disk.
