@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
+use rlhf_lang::graph::{DataId, Graph, Scope};
 use rlhf_lang::lint;
-use rlhf_lang::source::{FileId, Source, Sources};
+use rlhf_lang::source::{FileId, Source, Sources, Span};
 
 /// Drops the allowed diagnostics. The compiler checks that the comment gives a reason.
 pub fn silence(mut diagnostics: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
@@ -24,6 +25,22 @@ pub fn silence(mut diagnostics: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagn
         !*allowed
     });
     diagnostics
+}
+
+/// The held-out datasets with an `allow(M118)` at their declaration or at an evaluation that reads them.
+pub fn allowed_overlaps(graph: &Graph, sources: &Sources) -> Vec<DataId> {
+    let is_allowed = |span: Span| {
+        let source = program_or_task(sources, span.file);
+        source
+            .is_some_and(|source| lint::allowed(source, source.line_column(span.lo).0, Code::TrainTestOverlap.as_str()))
+    };
+
+    let mut allowed = vec![];
+    for (index, eval) in (0..).zip(&graph.evals) {
+        let read = graph.loads(Scope::Eval(index)).map(|(data, ..)| data);
+        allowed.extend(read.filter(|data| is_allowed(eval.span) || is_allowed(graph.data[data.0 as usize].path_span)));
+    }
+    allowed
 }
 
 fn program_or_task(sources: &Sources, file: FileId) -> Option<&Source> {

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use rlhf_base::files;
 use rlhf_data::RowReview;
 use rlhf_hub::progress::Observer;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
@@ -54,7 +54,7 @@ use tokenizer_source::TokenizerSource;
 pub use tokenizer_source::read_template;
 use view::{RewardCall, View};
 
-pub use allow::silence;
+pub use allow::{allowed_overlaps, silence};
 pub use rlhf_data::Extent;
 
 type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
@@ -210,6 +210,11 @@ impl Session {
         let mut seen = HashSet::new();
         findings.retain(|finding| seen.insert((finding.code.clone(), finding.message.clone())));
         diagnostics.extend(findings.iter().map(|finding| finding.diagnostic(&view)));
+
+        for data in allowed_overlaps(graph, sources) {
+            let declared = Some(graph.data[data.0 as usize].path_span);
+            diagnostics.retain(|found| found.code != Code::TrainTestOverlap || found.span() != declared);
+        }
         allow::silence(diagnostics, sources)
     }
 

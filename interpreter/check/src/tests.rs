@@ -262,6 +262,7 @@ fn eval_overlap_check_counts_evaluation_rows_that_are_trained_on() {
 
     let (sources, diagnostics) = folder.check(&program);
     assert_eq!(codes(&diagnostics), ["M118"]);
+    assert_eq!(diagnostics[0].level, rlhf_lang::diag::Level::Hint);
     assert_eq!(
         diagnostics[0].message,
         "3 of 5 held-out rows (`held.jsonl`) have a prompt that is also in the training data (`rows.jsonl`)"

@@ -44,15 +44,16 @@ impl RowSources {
         Some(&self.names[usize::from(*source)])
     }
 
-    /// Draws `size` rows, ascending: one of each source, and the others in proportion. Distinct rows come before copies.
+    /// Draws `size` of the `candidates`, ascending: one of each source, and the others in proportion. Distinct rows come before copies.
     ///
     /// The `digests` serve as random numbers, so the sample depends on neither a seed nor the order of the rows.
-    pub fn sample(&self, digests: &[u64], size: usize) -> Vec<usize> {
+    pub fn sample(&self, candidates: impl Iterator<Item = usize>, digests: &[u64], size: usize) -> Vec<usize> {
         let mut copies = HashMap::<(u8, u64), usize>::new();
         let mut by_source = vec![vec![]; self.count()];
-        for (row, (source, digest)) in self.of_rows.iter().zip(digests).enumerate() {
-            let copy = copies.entry((*source, *digest)).or_default();
-            by_source[usize::from(*source)].push((*copy, *digest, row));
+        for row in candidates {
+            let source = self.of_rows[row];
+            let copy = copies.entry((source, digests[row])).or_default();
+            by_source[usize::from(source)].push((*copy, digests[row], row));
             *copy += 1;
         }
 

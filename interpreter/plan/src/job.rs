@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use rlhf_formats::doctor::{Fallbacks, Finding, System};
 use rlhf_graph::diag::Diagnostic;
-use rlhf_graph::{Dtype, Graph, RewardColumns, Rounding};
+use rlhf_graph::{DataId, Dtype, Graph, RewardColumns, Rounding};
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::machine::Measurement;
@@ -113,6 +113,9 @@ pub struct Job {
     /// Whether the run resumes although a checkpoint that it reads has other weights than before.
     #[serde(default)]
     pub allows_other_weights: bool,
+    /// The held-out datasets for which the program says `allow(M118)`, so that they keep the rows that are trained on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub may_evaluate_trained: Vec<DataId>,
     /// The parts of the resume state that edited files have made outdated. Ranks use that of rank 0.
     #[serde(default)]
     pub outdated: Inheritance,

@@ -24,6 +24,7 @@ mod gpu_rewards;
 mod gpu_tower;
 mod grpo_step;
 mod guards;
+mod held_out_rows;
 mod hostile_files;
 mod images;
 mod iteration_overlap;

@@ -255,6 +255,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         snapshot_memory: u64::MAX,
         skip_non_finite: 0,
         allows_other_weights: false,
+        may_evaluate_trained: vec![],
         outdated: Default::default(),
         reward_columns: vec![],
         threads: 1,

@@ -5,6 +5,7 @@ use std::process::Command;
 use rlhf_base::save_index::SaveIndex;
 use rlhf_test_support::{Scene, root};
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 const PROGRAM: &str = r#"
 param lr: float in 0..1 = 1e-3
@@ -116,7 +117,7 @@ fn rewrite_copies(scene: &Scene, run: &str, old: &str, new: &str) {
         let text = scene.read(&copy).replace(old, new);
         let copy = copy.replace(old, new);
         scene.write(&copy, &text);
-        Value::from(rlhf_driver::run_dir::manifest::sha256(&text))
+        Value::from(format!("{:x}", Sha256::digest(&text)))
     };
 
     manifest["program"]["sha256"] = rewrite("program.rlhf");

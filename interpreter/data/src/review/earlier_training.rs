@@ -46,7 +46,7 @@ impl Leak {
         let is_complete = trained.for_each(&mut |row| overlap.observe_trained(row))?;
 
         let leaked = overlap.leaked(&SeenRows { is_complete: true, kept: &[] });
-        let first = leaked.first()?.describe(&held_out.located.path);
+        let first = overlap.describe(*leaked.first()?);
         Some(Leak { held_out: overlap.held_out_rows(), leaked: leaked.len(), is_complete, first })
     }
 }

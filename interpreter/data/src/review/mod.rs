@@ -18,6 +18,7 @@ pub use earlier_training::{Leak, ScopeRows};
 use empty_prompts::EmptyPrompts;
 use label_balance::LabelBalance;
 use overlap::Overlap;
+pub use overlap::no_rows_left_help;
 
 /// Collects what the rules need of each row. The step's `where` is applied afterwards, since it may need a tokenizer.
 pub struct RowReview<'a> {
@@ -42,7 +43,7 @@ impl SeenRows<'_> {
 }
 
 impl<'a> RowReview<'a> {
-    /// The codes of its warnings.
+    /// The codes of its findings.
     pub const CODES: [Code; 4] =
         [Code::TrainTestOverlap, Code::EmptyPrompt, Code::UnbalancedLabels, Code::UnmatchedText];
 
@@ -77,15 +78,24 @@ impl<'a> RowReview<'a> {
         self.compared_texts.iter_mut().for_each(|compared| compared.observe(data, row));
     }
 
-    /// The warnings, given what was `seen` of each dataset.
+    /// The findings, given what was `seen` of each dataset.
     pub fn findings(&self, seen: &[SeenRows]) -> Vec<Diagnostic> {
-        let overlaps = self.overlaps.iter().filter_map(|overlap| overlap.warning(seen));
+        let overlaps = self.overlaps.iter().filter_map(|overlap| overlap.finding(seen));
         let empty_prompts = self.empty_prompts.iter().zip(seen).filter_map(|(prompts, seen)| prompts.warning(seen));
         overlaps
             .chain(empty_prompts)
             .chain(self.label_balance.as_ref().and_then(|balance| balance.warning(seen)))
             .chain(self.compared_texts.iter().filter_map(|compared| compared.warning(seen)))
             .collect()
+    }
+
+    /// The held-out rows whose prompts are trained on, each as its dataset and its position there.
+    pub fn leaked_rows(&self, seen: &[SeenRows]) -> Vec<(DataId, usize)> {
+        let rows = self.overlaps.iter().flat_map(|overlap| {
+            let data = DataId(overlap.test.index as u32);
+            overlap.leaked(&seen[overlap.train.index]).into_iter().map(move |row| (data, row))
+        });
+        rows.collect()
     }
 }
 

@@ -97,6 +97,9 @@ impl<'a> Overlap<'a> {
     /// Pairs each evaluation's dataset with those of the step. If both read one file, the compiler reports it instead.
     pub fn all(graph: &'a Graph) -> Vec<Overlap<'a>> {
         let mut pairs: Vec<Overlap> = vec![];
+        if graph.kinds().all(|kind| kind.changes().is_none()) {
+            return pairs;
+        }
         for scope in (0..graph.evals.len() as u32).map(Scope::Eval) {
             for (test, ..) in graph.loads(scope) {
                 for (train, ..) in graph.loads(Scope::Step) {
@@ -144,18 +147,24 @@ impl<'a> Overlap<'a> {
         self.held_out.len()
     }
 
-    /// The held-out rows whose prompt is that of a training row which is kept.
-    pub fn leaked(&self, training: &SeenRows) -> Vec<&Place> {
+    /// The positions of the held-out rows whose prompt is that of a training row which is kept.
+    pub fn leaked(&self, training: &SeenRows) -> Vec<usize> {
         let compared = |key: &RowKey| if self.is_shared(key.opening) { key.rest } else { key.opening };
         let kept = self.trained.iter().filter(|(row, _)| training.keeps(*row));
         let trained = BTreeSet::from_iter(kept.map(|(_, key)| compared(key)));
-        let leaked = self.held_out.iter().filter(|(key, _)| key.is_some_and(|key| trained.contains(&compared(&key))));
-        leaked.map(|(_, place)| place).collect()
+        let is_leaked = |row: &usize| self.held_out[*row].0.is_some_and(|key| trained.contains(&compared(&key)));
+        (0..self.held_out.len()).filter(is_leaked).collect()
     }
 
-    pub fn warning(&self, seen: &[SeenRows]) -> Option<Diagnostic> {
+    /// The place of a held-out row in its file, for messages.
+    pub fn describe(&self, row: usize) -> String {
+        self.held_out[row].1.describe(&self.test.data.path)
+    }
+
+    /// A hint that a run leaves some held-out rows out, or an error if that would be all of them.
+    pub fn finding(&self, seen: &[SeenRows]) -> Option<Diagnostic> {
         let leaked = self.leaked(&seen[self.train.index]);
-        let first = leaked.first()?;
+        let first = self.describe(*leaked.first()?);
 
         let test = self.test.data;
         let train = self.train.data;
@@ -172,14 +181,14 @@ impl<'a> Overlap<'a> {
             with_split(test),
             with_split(train)
         );
-        Some(
-            Diagnostic::warning(Code::TrainTestOverlap, test.path_span, message)
-                .label(train.path_span, "trained on")
-                .help(format!(
-                    "the first is {}; remove these rows from either the held-out data or the training data",
-                    first.describe(&test.path)
-                )),
-        )
+
+        let finding = if seen[self.test.index].is_complete && leaked.len() == self.held_out.len() {
+            Diagnostic::error(Code::TrainTestOverlap, test.path_span, message).help(no_rows_left_help(test))
+        } else {
+            let help = format!("a run leaves them out of its evaluations; the first is {first}");
+            Diagnostic::hint(Code::TrainTestOverlap, test.path_span, message).help(help)
+        };
+        Some(finding.label(train.path_span, "trained on"))
     }
 
     /// Whether an opening does not identify a problem: it is a greeting, or the prompt of all held-out rows.
@@ -193,4 +202,12 @@ impl<'a> Overlap<'a> {
 
 fn is_same_file(a: &Data, b: &Data) -> bool {
     (&a.path, &a.split, &a.config) == (&b.path, &b.split, &b.config)
+}
+
+/// The ways out if the run trains on all prompts of a held-out dataset.
+pub fn no_rows_left_help(held_out: &Data) -> String {
+    format!(
+        "give other rows, hold out a share of the training rows with `{0}=0.1`, or go without: `{0}=none`",
+        held_out.name
+    )
 }

@@ -239,6 +239,7 @@ fn assemble_job(
         skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
         inspect: options.inspect.clone(),
         allows_other_weights: options.allow_other_weights,
+        may_evaluate_trained: rlhf_check::allowed_overlaps(graph, &validated.sources),
         outdated: Inheritance::default(),
         reward_columns: rlhf_check::reward_columns(&resolved.graph, &program.folder),
         placement: placement.clone(),

@@ -24,8 +24,8 @@ pub use ties::Teaching;
 use ties::TieHistory;
 
 /// The warnings that a summary repeats. A constant answer has its own line there.
-const REPEATED_CODES: [Code; 4] =
-    [Code::NothingLearnt, Code::ConstantReward, Code::RewardExploited, Code::ChosenLessLikely];
+const REPEATED_CODES: [Code; 5] =
+    [Code::NothingLearnt, Code::ConstantReward, Code::RewardExploited, Code::ChosenLessLikely, Code::TrainTestOverlap];
 
 /// Follows the reports of a run that trains, and raises each concern once.
 pub struct ProgressGuard {
@@ -166,9 +166,9 @@ impl Run {
     /// The latest warning of each code that a summary repeats, unless its cause has passed.
     pub fn standing_warnings(&self) -> Vec<&RunDiagnostic> {
         let mut codes = BTreeSet::new();
-        let is_of_guard = |warning: &&RunDiagnostic| REPEATED_CODES.iter().any(|code| warning.code == *code);
+        let is_repeated = |warning: &&RunDiagnostic| REPEATED_CODES.iter().any(|code| warning.code == *code);
         let warnings = self.diagnostics.iter().rev().filter(|diagnostic| diagnostic.level == Level::Warning);
-        let latest = warnings.filter(is_of_guard).filter(|warning| codes.insert(&warning.code));
+        let latest = warnings.filter(is_repeated).filter(|warning| codes.insert(&warning.code));
         let mut standing = Vec::from_iter(latest.filter(|warning| !self.has_passed(warning)));
 
         // A short launch names a constant reward, which a longer one then reports as a stall.

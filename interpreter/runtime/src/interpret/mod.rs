@@ -6,6 +6,7 @@
 mod call_tokens;
 mod calls;
 mod drawn_rows;
+mod evaluated_rows;
 mod gpu_usage;
 mod inspection;
 mod iteration_end;

@@ -15,7 +15,6 @@ use super::row_filter::FixedConditions;
 use crate::data::{Epochs, Order, RowFilter, TaskShares};
 use crate::events;
 use crate::fault::{Fault, Result};
-use crate::frame::BatchRows;
 use crate::save::{ResumeState, StoredRows};
 use crate::setup::Setup;
 
@@ -131,8 +130,6 @@ impl Setup<'_> {
             self.epochs.insert(data, epochs);
         }
         self.follow_edits(resumed, &former_identities)?;
-        self.held_out_digest =
-            (0..graph.evals.len()).map(|eval| self.evaluated_digest(eval)).fold(0, u64::wrapping_add);
 
         self.scheduled = self.scheduled_iterations();
         self.last = self.scheduled.min(self.job.iterations.unwrap_or(usize::MAX));
@@ -154,23 +151,6 @@ impl Setup<'_> {
         })
     }
 
-    /// The rows of an evaluation: all of its dataset, the first `n` of `[B: n]`, or a sample; each once per `eval_samples`.
-    pub fn eval_rows(&self, index: usize) -> BatchRows {
-        let graph = self.graph;
-        let eval = &graph.evals[index];
-        let rows = |data: DataId, axis| {
-            let table = &self.tables[data.0 as usize];
-            let count = graph.most(axis).map_or(table.rows(), |size| table.rows().min(size / eval.copies()));
-            let chosen = if eval.draws_rows && !graph.data[data.0 as usize].options.predates_identities {
-                table.sources.sample(&table.digests, count)
-            } else {
-                (0..count).collect()
-            };
-            chosen.into_iter().flat_map(|row| std::iter::repeat_n(row, eval.copies())).collect()
-        };
-        graph.loads(Scope::Eval(index as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
-    }
-
     /// Whether the rows of each iteration follow from a dataset's epochs alone.
     pub fn reads_in_order(&self, data: DataId) -> bool {
         let graph = self.graph;
@@ -179,15 +159,6 @@ impl Setup<'_> {
         let is_refilled = |axis| graph.refill.is_some_and(|refill| refill.rows == axis && refill.rounds > 1);
         let mut axes = graph.loads(Scope::Step).filter(|(loaded, ..)| *loaded == data).map(|(_, axis, _)| axis);
         !is_filtered_later && axes.all(|axis| graph.priority(axis).is_none() && !is_refilled(axis))
-    }
-
-    /// The sum of the identities of an evaluation's rows.
-    fn evaluated_digest(&self, eval: usize) -> u64 {
-        let rows = self.eval_rows(eval);
-        let identities = self.graph.loads(Scope::Eval(eval as u32)).flat_map(|(data, axis, _)| {
-            rows[&axis].iter().map(move |row| self.tables[data.0 as usize].identities[*row])
-        });
-        identities.fold(0, u64::wrapping_add)
     }
 
     fn scheduled_iterations(&self) -> usize {
@@ -242,33 +213,40 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Shows the warnings about all rows, on rank 0.
-    pub fn review_rows(&self, reviews: &[RowReview]) -> Result<()> {
-        let findings = |masks: &[Vec<bool>]| {
-            let mut seen = Vec::from_iter(masks.iter().map(|kept| SeenRows { is_complete: true, kept }));
-            if let Some(mixture) = &self.graph.mixture {
-                let joined = mixture.data.0 as usize;
-                for (task, rows) in mixture.tasks.iter().zip(self.tables[joined].task_rows()) {
-                    seen[task.rows.0 as usize].kept = masks[joined].get(rows).unwrap_or_default();
-                }
-            }
-            Vec::from_iter(reviews.iter().flat_map(|review| review.findings(&seen)))
-        };
+    /// Shows the warnings about all rows, on rank 0. Returns the held-out rows whose prompts are trained on.
+    pub fn review_rows(&self, reviews: &[RowReview]) -> Result<Vec<(DataId, usize)>> {
+        let findings = |seen: &[SeenRows]| Vec::from_iter(reviews.iter().flat_map(|review| review.findings(seen)));
         let mask = |data| self.epochs.get(&DataId(data)).map_or(vec![], |epochs| epochs.filter.mask().to_vec());
         let mut masks = Vec::from_iter((0..self.tables.len() as u32).map(mask));
 
         // A filter that is not prepared may leave out just the rows in question.
-        if !findings(&masks).is_empty() {
+        if !findings(&self.seen_rows(&masks)).is_empty() {
             for (data, axis, condition) in self.graph.loads(Scope::Step) {
                 let mask = &mut masks[data.0 as usize];
                 if let Some(condition) = condition.filter(|_| mask.is_empty()) {
                     *mask = FixedConditions::of(self, data, axis, condition).without_lengths().evaluate(None)?;
                 }
             }
-            findings(&masks).into_iter().for_each(|warning| self.warn(Box::new(warning).into()));
+        }
+
+        let seen = self.seen_rows(&masks);
+        for warning in findings(&seen).into_iter().filter(|finding| finding.code != Code::TrainTestOverlap) {
+            self.warn(Box::new(warning).into());
         }
         self.warn_of_distorted_share();
-        Ok(())
+        Ok(reviews.iter().flat_map(|review| review.leaked_rows(&seen)).collect())
+    }
+
+    /// The rows that the step may take, by dataset. The tasks of a mixture get their parts of its mask.
+    fn seen_rows<'m>(&self, masks: &'m [Vec<bool>]) -> Vec<SeenRows<'m>> {
+        let mut seen = Vec::from_iter(masks.iter().map(|kept| SeenRows { is_complete: true, kept }));
+        if let Some(mixture) = &self.graph.mixture {
+            let joined = mixture.data.0 as usize;
+            for (task, rows) in mixture.tasks.iter().zip(self.tables[joined].task_rows()) {
+                seen[task.rows.0 as usize].kept = masks[joined].get(rows).unwrap_or_default();
+            }
+        }
+        seen
     }
 
     /// D314 if rows with equal prompts make the held-out share less than half or over twice the requested one.

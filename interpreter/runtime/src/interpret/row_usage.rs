@@ -90,13 +90,14 @@ impl Schedule<'_> {
         }
     }
 
-    /// Says which rows an evaluation reads, if they are drawn, repeated or of several sources.
+    /// Says which rows an evaluation reads, if they are drawn, repeated or of several sources, or if some are left out.
     fn announce_evaluated_rows(&self, index: usize) {
         let graph = self.setup.graph;
         let eval = &graph.evals[index];
         for (data, axis, _) in graph.loads(Scope::Eval(index as u32)) {
             let table = &self.setup.tables[data.0 as usize];
-            if !eval.draws_rows && eval.copies() == 1 && table.sources.count() < 2 {
+            let leaked = self.setup.leaked_rows.get(&data);
+            if !eval.draws_rows && eval.copies() == 1 && table.sources.count() < 2 && leaked.is_none() {
                 continue;
             }
 
@@ -107,6 +108,9 @@ impl Schedule<'_> {
             let sources = BTreeSet::from_iter(rows.iter().filter_map(|row| table.sources.of(*row)));
             if !sources.is_empty() {
                 text += &format!(", from {} of {} sources", sources.len(), table.sources.count());
+            }
+            if let Some(leaked) = leaked {
+                text += &format!("; left out: {} whose prompt is in the training data", count(leaked.len(), "row"));
             }
             if let Some(samples) = eval.samples {
                 text += &format!("; {samples} samples of each, so means are avg@{samples}");

@@ -88,10 +88,13 @@ impl<'a> Rank<'a> {
         setup.branched_after = resumed.inheritance.as_ref().map(|_| resumed.iteration);
         setup.anew.clone_from(&resumed.anew);
         // Fake peers would do none of the work.
-        setup.prepare_rows(&resumed, former_identities, all_ranks.filter(|_| job.only_rank.is_none()).as_deref())?;
-        if !reviews.is_empty() {
-            setup.review_rows(&reviews)?;
+        let real_ranks = all_ranks.filter(|_| job.only_rank.is_none());
+        setup.prepare_rows(&resumed, former_identities, real_ranks.as_deref())?;
+        let mut leaked = if reviews.is_empty() { vec![] } else { setup.review_rows(&reviews)? };
+        if let Some(ranks) = real_ranks.filter(|_| !job.graph.evals.is_empty()) {
+            leaked = broadcast_json(&*ranks, leaked)?;
         }
+        setup.choose_evaluated_rows(leaked)?;
         let setup = &*slot.insert(setup);
         let environments = Environments::start(job, setup.rank)?;
 

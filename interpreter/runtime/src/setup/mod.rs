@@ -50,6 +50,8 @@ pub struct Setup<'a> {
     pub epochs: BTreeMap<DataId, Epochs>,
     /// For each of those that has changed since the resumed save: the new position of each former row.
     pub moved_rows: BTreeMap<DataId, Vec<Option<u32>>>,
+    /// The held-out rows that no evaluation reads, because the run trains on their prompts.
+    pub leaked_rows: BTreeMap<DataId, BTreeSet<usize>>,
     /// A digest of the rows that the evaluations read, in any order.
     pub held_out_digest: u64,
     /// In the first launch of a branch: the iteration of its baseline.
@@ -97,6 +99,7 @@ impl<'a> Setup<'a> {
             tables,
             epochs: BTreeMap::new(),
             moved_rows: BTreeMap::new(),
+            leaked_rows: BTreeMap::new(),
             held_out_digest: 0,
             branched_after: None,
             anew: BTreeSet::new(),
