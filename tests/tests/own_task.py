@@ -1,10 +1,12 @@
 """Shipped programs on a user's rows and functions. `python_interface.rs` starts these in a folder with a tiny model."""
 
 import functools
+import importlib
 import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import threading
 import unittest
@@ -91,6 +93,14 @@ class Objects(Case):
         self.assertEqual(len(train(iterations=2, **task).metrics), 2)
         self.assert_refused("`prompts` was", prompts=ROWS[::-1], **task)
         self.assert_refused("`score` was given and is not", **task | {"score": None})
+
+    def test_changed_variable_of_a_module_survives_beside_an_unserializable_one(self):
+        source = "import threading\nLOCK = threading.Lock()\nPAY = 1\ndef score(response):\n    with LOCK:\n        return PAY\n"
+        Path("paying.py").write_text(source)
+        self.enterContext(mock.patch("sys.path", [os.getcwd(), *sys.path]))
+        paying = importlib.import_module("paying")
+        paying.PAY = 7
+        self.assertEqual(reward(score=paying.score), 7)
 
     def test_unserializable_object_is_reported(self):
         lock = threading.Lock()

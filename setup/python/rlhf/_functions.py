@@ -2,6 +2,7 @@
 
 import base64
 import inspect
+import io
 import sys
 import zipfile
 from contextlib import suppress
@@ -17,12 +18,16 @@ MAX_BYTES = 256 << 20
 
 MODULE = """\
 # `{name}`, stored with cloudpickle. Importing this file runs its code.
-import base64, os, pickle, sys
+import base64, io, os, pickle, pkgutil, sys
 
 if sys.version_info[:2] != {version}:
     raise ImportError("it was stored by Python %d.%d; set RLHF_PYTHON to one of that version" % {version})
 sys.path[:] = [os.path.join(os.path.dirname(__file__), "cloudpickle.zip"), *sys.path, *{paths!r}]
-stored = pickle.loads(base64.b64decode({encoded!r}))
+
+class Unpickler(pickle.Unpickler):
+    persistent_load = staticmethod(pkgutil.resolve_name)
+
+stored = Unpickler(io.BytesIO(base64.b64decode({encoded!r}))).load()
 """
 
 
@@ -30,7 +35,7 @@ def module_of(name: str, value: object) -> str:
     """The source of a module whose `stored` is a copy of `value`, the source of the item `name`."""
     cloudpickle = _cloudpickle()
     try:
-        pickled = _with_own_module(cloudpickle, value) or cloudpickle.dumps(value)
+        pickled = _pickled(cloudpickle, value)
         if len(pickled) > MAX_BYTES:
             raise ValueError(f"it takes {len(pickled) >> 20} MB, and the limit is {MAX_BYTES >> 20}")
     except Exception as error:
@@ -51,22 +56,33 @@ def copy_cloudpickle(folder: Path) -> None:
             archive.write(file, f"cloudpickle/{file.name}")
 
 
-def _with_own_module(cloudpickle: ModuleType, value: object) -> bytes | None:
-    """Stores code from a module of the user's by value too, if possible: importing it again would lose changes to its variables."""
+def _pickled(cloudpickle: ModuleType, value: object) -> bytes:
+    """Stores code from a module of the user's by value too: importing it again would lose changes to its variables."""
     module = inspect.getmodule(getattr(value, "func", value))
     file = getattr(module, "__file__", None) or ""
     is_own = file.startswith(tuple(own_paths())) and "-packages" not in file
-    if module is None or not is_own or module.__name__ in cloudpickle.list_registry_pickle_by_value():
-        return None
+    if module is None or not is_own or module.__name__ in {"__main__", *cloudpickle.list_registry_pickle_by_value()}:
+        return bytes(cloudpickle.dumps(value))
 
+    with suppress(Exception):
+        if len(pickled := _by_value(cloudpickle, module, value, {})) <= MAX_BYTES:
+            return pickled
+
+    # A variable that cannot be stored, such as a client or a lock, is imported from the module.
+    variables = [(name, part) for name, part in vars(module).items() if part is not value and not _is_storable(part)]
+    return _by_value(cloudpickle, module, value, {id(part): f"{module.__name__}:{name}" for name, part in variables})
+
+
+def _by_value(cloudpickle: ModuleType, module: ModuleType, value: object, imported: dict[int, str]) -> bytes:
+    """Pickles `value` with the code of `module`. `imported` has the names, by id, of the objects that are left out."""
+    pickler = type("Pickler", (cloudpickle.Pickler,), {"persistent_id": lambda _, part: imported.get(id(part))})
+    buffer = io.BytesIO()
     cloudpickle.register_pickle_by_value(module)
     try:
-        with suppress(Exception):
-            pickled: bytes = cloudpickle.dumps(value)
-            return pickled if len(pickled) <= MAX_BYTES else None
-        return None
+        pickler(buffer).dump(value)
     finally:
         cloudpickle.unregister_pickle_by_value(module)
+    return buffer.getvalue()
 
 
 def _cloudpickle() -> ModuleType:
