@@ -23,6 +23,7 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/set-up
       - run: .ci/run
+      - run: setup/site
       - uses: actions/upload-artifact@v4
         with:
           name: manual

@@ -32,7 +32,7 @@ fn images_are_encoded_once_reported_and_resumed() {
 }
 
 #[test]
-fn rewards_judges_and_tools_exchange_images() {
+fn slow_rewards_judges_and_tools_exchange_images() {
     assert_class_passes("RLHF_PYTHON", "UserCode");
 }
 

@@ -35,17 +35,17 @@ fn every_algorithm_trains_on_a_csv_with_two_rewards_or_says_why() {
 }
 
 #[test]
-fn every_algorithm_trains_on_a_reward_model_or_says_why() {
+fn slow_every_algorithm_trains_on_a_reward_model_or_says_why() {
     assert_passes("EveryAlgorithm.test_algorithms_train_on_a_reward_model");
 }
 
 #[test]
-fn every_algorithm_trains_on_an_environment_or_says_why() {
+fn slow_every_algorithm_trains_on_an_environment_or_says_why() {
     assert_passes("EveryAlgorithm.test_algorithms_train_on_an_environment");
 }
 
 #[test]
-fn every_algorithm_trains_on_images_or_says_why() {
+fn slow_every_algorithm_trains_on_images_or_says_why() {
     assert_passes("EveryAlgorithm.test_algorithms_train_on_images");
 }
 
@@ -205,7 +205,7 @@ fn scores_keep_their_parts() {
 }
 
 #[test]
-fn guard_explains_a_stalled_run() {
+fn slow_guard_explains_a_stalled_run() {
     assert_script_passes("tests/tasks/progress.py", "Stalls");
 }
 
@@ -275,7 +275,7 @@ fn branches_keep_the_numbers_of_their_parents() {
 }
 
 #[test]
-fn branches_take_changes_or_refuse_them() {
+fn slow_branches_take_changes_or_refuse_them() {
     assert_script_passes("tests/tasks/branches.py", "Changes");
 }
 
@@ -290,7 +290,7 @@ fn history_keeps_measures_apart() {
 }
 
 #[test]
-fn changes_give_no_gain_and_no_wrong_ratio_with_a_pool() {
+fn slow_changes_give_no_gain_and_no_wrong_ratio_with_a_pool() {
     assert_script_passes("tests/tasks/dependencies.py", "Property");
 }
 
@@ -331,7 +331,7 @@ fn kept_states_follow_age_and_disk() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn kept_states_and_parents_survive_faults() {
+fn slow_kept_states_and_parents_survive_faults() {
     assert_script_passes("tests/tasks/kept_states.py", "Faults");
 }
 
