@@ -59,7 +59,8 @@ fn slow_lazily_loaded_reward_keeps_one_process_and_warns() {
 
 #[test]
 fn reward_that_fills_the_gpu_ends_the_run_out_of_memory() {
-    let fills = r#"if "CUDA_VISIBLE_DEVICES" in os.environ: pathlib.Path(os.environ["RLHF_GPU_FOREIGN"]).write_text(str((64 << 30) - 9999))"#;
+    // The rest is too small for the weights, and enough for the buffers that a rank may allocate during the import.
+    let fills = r#"if "CUDA_VISIBLE_DEVICES" in os.environ: pathlib.Path(os.environ["RLHF_GPU_FOREIGN"]).write_text(str((64 << 30) - 70_000))"#;
     let (_, ran) = run(fills, "timeout: 100");
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("out of memory for"), "{}", ran.err);
