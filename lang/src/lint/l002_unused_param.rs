@@ -86,6 +86,7 @@ impl GraphDigest {
     fn of(compiled: &Compiled) -> Option<GraphDigest> {
         let graph = compiled.graph.as_ref()?;
         let exprs = expression_hashes(graph, &vec![None; graph.exprs.len()]);
+        let constants = constant_hashes(graph);
         let on_policy = on_policy_values(&Analysis::new(graph, &compiled.sources));
 
         let mut digest = GraphDigest {
@@ -98,7 +99,7 @@ impl GraphDigest {
             if let NodeKind::Generate { prompt, sampling, .. } = &node.kind {
                 let prompts =
                     if node.scope == Scope::Step { &mut digest.trained_prompts } else { &mut digest.evaluated_prompts };
-                prompts.push(hash((exprs[prompt.0 as usize], effective(sampling))));
+                prompts.push(hash((constants[prompt.0 as usize], effective(sampling))));
             }
         }
         Some(digest)
@@ -107,6 +108,7 @@ impl GraphDigest {
     fn differs_only_in_evaluated_prompts(&self, other: &GraphDigest) -> bool {
         !self.trained_prompts.is_empty()
             && self.trained_prompts == other.trained_prompts
+            && self.evaluated_prompts.len() == other.evaluated_prompts.len()
             && self.evaluated_prompts != other.evaluated_prompts
     }
 }
@@ -151,6 +153,17 @@ fn expression_hashes(graph: &Graph, known: &[Option<f64>]) -> Vec<u64> {
             (Op::Binary(Binary::Lt | Binary::Le | Binary::Gt | Binary::Ge), [a, b]) if a != b => hash((op, a < b)),
             _ => hash((op, operands, &ty.axes)),
         });
+    }
+    hashes
+}
+
+/// The hash of each expression's shape and constants, which is all that a setting can change in a prompt. The numbers of
+/// values and axes are left out, since they shift when a setting adds a call, as `beta=` adds the reference's.
+fn constant_hashes(graph: &Graph) -> Vec<u64> {
+    let mut hashes: Vec<u64> = vec![];
+    for Expr { op, args, .. } in &graph.exprs {
+        let constant = matches!(op, Op::Number(_) | Op::Bool(_) | Op::Text(_)).then_some(op);
+        hashes.push(hash((constant, Vec::from_iter(args.iter().map(|arg| hashes[arg.0 as usize])))));
     }
     hashes
 }

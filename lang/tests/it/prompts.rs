@@ -91,6 +91,14 @@ fn prompt_that_has_lost_its_settings_is_reported() {
 }
 
 #[test]
+fn prompt_is_not_reported_for_a_setting_that_adds_or_drops_a_call() {
+    for (program, words) in [("grpo", &["beta=0", "metric_calls=false"][..]), ("dapo", &["beta=0"])] {
+        let diagnostics = compiled(program, words).diagnostics;
+        assert!(diagnostics.iter().all(|diagnostic| diagnostic.code != "M131"), "{diagnostics:?}");
+    }
+}
+
+#[test]
 fn prompt_of_an_agent_can_be_named_but_not_extended() {
     assert!(compiled(&program("prompt"), &["task=poker"]).graph.is_some());
     assert_reports(&program(r#"prompt + " Hint.""#), &["task=poker"], "E016", "an agent writes its own prompts");
