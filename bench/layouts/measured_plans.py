@@ -100,7 +100,7 @@ class Experiment:
 
     def forecast(self, plan: Plan | None = None, on: str = "cluster.toml") -> Json:
         """The forecast of a plan, or of the searched one. A given plan that does not fit (P201) takes `inf` seconds."""
-        command = [str(self.bench.cluster.rlhf), "plan", *self.job.words, f"--on={on}", "--json"]
+        command = [str(self.bench.cluster.rlhf), "plan", *self.job.words, f"--on={on}", "--scripts", "--json"]
         if plan:
             (self.folder / "plan.rlhf").write_text(plan.source)
             command.append("--plan=plan.rlhf")

@@ -76,7 +76,6 @@ pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compil
     if let Some(graph) = graph {
         diagnostics.extend(crate::lint::record_rewards(graph, sources));
         diagnostics.extend(crate::lint::check(graph, sources));
-        diagnostics.extend(crate::lint::bare_constants(file, sources));
         crate::sema::unscored::add_masks(graph);
         crate::sema::loss_terms::add_terms(graph, sources);
     }

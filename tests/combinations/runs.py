@@ -115,7 +115,7 @@ class CaseRuns:
                     raise Refused(first_error(alone.output)) from None
             if not (self.folder / "planned" / "job.json").exists():
                 checked = self.command(
-                    "check", ["check", PROGRAM, *self.sources, "--format", "concise"], self.variables
+                    "check", ["check", PROGRAM, *self.sources, "--scripts", "--format", "concise"], self.variables
                 )
                 if checked.code == 1:
                     raise Refused(first_error(checked.output)) from None

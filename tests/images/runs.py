@@ -389,7 +389,7 @@ class UserCode(Scene):
 
 class BadInput(Scene):
     def assert_refused(self, *words):
-        done = command("check", "p.rlhf")
+        done = command("check", "p.rlhf", "--scripts")
         self.assertEqual(done.returncode, 1, done.stderr)
         for word in words:
             self.assertIn(word, " ".join(done.stderr.replace("│", "").split()))

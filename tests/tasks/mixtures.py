@@ -112,7 +112,7 @@ class Tasks(Scene):
                     self.assertAlmostEqual(ours["metrics"][name], value, delta=tolerance * (1 + abs(value)), msg=name)
 
     def refusal(self, *words):
-        code, output = command("check", "grpo", "base=./model", *words, "--format=json")
+        code, output = command("check", "grpo", "base=./model", *words, "--scripts", "--format=json")
         self.assertEqual(code, 1, output)
         return output
 

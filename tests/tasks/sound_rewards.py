@@ -117,7 +117,7 @@ class Colours(Scene):
         write_rows("rows.jsonl", [self.row(f"{question} {row}", colour) for row, colour in enumerate(colours)])
 
     def findings(self, code, *words):
-        status, output = command("check", *words, "--format=json")
+        status, output = command("check", *words, "--scripts", "--format=json")
         found = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         self.assertLessEqual({one["code"] for one in found if one["level"] == "error"}, {code}, output)
         self.assertIn(status, [0, 1], output)

@@ -136,7 +136,7 @@ class Training(Case):
         self.assertEqual(stored.checkpoints, {"policy": stored.dir / "policy"})
 
     def test_docs_example_breaks_out_of_a_run_and_resumes_it(self) -> None:
-        # The name of a shipped algorithm means the file in `algorithms/`, if there is one.
+        # The name of a shipped algorithm means the file in the checkout's `algorithms/`.
         program = (ROOT / "tests/stored/programs/grpo.rlhf").read_text().replace("iterations: 30", "iterations: 4")
         program = re.sub('HuggingFaceTB/[^"]*', "./model", program).replace("data/", "").replace("sums.held", "held")
         Path("algorithms").mkdir()
@@ -145,7 +145,10 @@ class Training(Case):
         Path("algorithms/grpo.rlhf").write_text(program)
         Path("algorithms/gate.py").write_text(GATE.replace("CURVES", repr(os.path.abspath("runs/first/curves.svg"))))
         example = (ROOT / "docs/reference/python.md").read_text().split("```python\n")[1].split("```")[0]
-        ran = subprocess.run([sys.executable, "-B", "-c", example], capture_output=True, text=True, check=False)
+        env = {**os.environ, "RLHF_ROOT": os.getcwd()}
+        ran = subprocess.run(
+            [sys.executable, "-B", "-c", example], env=env, capture_output=True, text=True, check=False
+        )
         self.assertEqual(ran.returncode, 0, ran.stderr)
         self.assertRegex(ran.stdout, r"(?s)^E013 .*policy\.loss")
         self.assertIn("stopped early", ran.stderr)

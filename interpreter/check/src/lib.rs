@@ -59,8 +59,8 @@ pub use rlhf_data::Extent;
 
 type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
 
-/// Whether rewards written in Python are called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Which of the rewards that are Python or commands are called.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scripts {
     /// Call them on the gold answers of the data.
     Run,
@@ -68,6 +68,18 @@ pub enum Scripts {
     BeforeRun,
     /// Read their source without running it, as an editor must.
     LeaveOut,
+    /// Like [`Scripts::Run`], but the rewards with these names are only read.
+    Except(Vec<String>),
+}
+
+impl Scripts {
+    fn allow(&self, reward: &Reward) -> bool {
+        match self {
+            Scripts::Run | Scripts::BeforeRun => true,
+            Scripts::LeaveOut => false,
+            Scripts::Except(names) => !names.contains(&reward.name),
+        }
+    }
 }
 
 /// State kept between checks: the rows and tokenizers of the last one, and cached findings.
@@ -77,7 +89,8 @@ pub struct Session {
     previews: ResultCache<Preview>,
     data_cache: DataCache,
     tokenizers: HashMap<(TokenizerSource, Vec<Stamp>), LoadedTokenizer>,
-    scripts: Scripts,
+    /// The rewards that the next check calls.
+    pub scripts: Scripts,
     /// One sentence for each dataset, reward and environment that the last check left out.
     pub untried: Vec<String>,
 }
@@ -93,30 +106,6 @@ pub fn settle_tokenizers(graph: &mut Graph, folder: &Path) {
     let mut load = |source: &TokenizerSource| source.load().map(Arc::new);
     if let Cow::Owned(settled) = answer_tokenizer::settled(graph, folder, &mut load) {
         *graph = settled;
-    }
-}
-
-/// Announces that a check runs a program's reward code, the first time it does so for this code.
-pub fn announce_scripts(graph: &Graph, folder: &Path, observer: &dyn Observer) {
-    let scripts =
-        graph.rewards.iter().filter(|reward| reward.turns.is_none()).filter_map(|reward| match &reward.source {
-            RewardSource::Python { file: script, .. } | RewardSource::Command { command: script, .. } => {
-                Some(format!("`{script}`"))
-            }
-            RewardSource::Http { .. } => None,
-        });
-    let scripts = Vec::from_iter(scripts.collect::<BTreeSet<_>>()).join(", ");
-
-    if !scripts.is_empty()
-        && let Some(key) = result_cache::key(&("announced", folder.canonicalize().ok(), &scripts))
-    {
-        ResultCache::<()>::user().get_or_compute(&key, || {
-            observer.message(&format!(
-                "running reward code on the data, with your permissions: {scripts}; `--no-scripts` \
-                skips this"
-            ));
-            Some(())
-        });
     }
 }
 
@@ -179,7 +168,7 @@ impl Session {
                 None
             }));
         }
-        let mut untried = rule::unchecked::untried([graph, whole], &view, &files, self.scripts);
+        let mut untried = rule::unchecked::untried([graph, whole], &view, &files, &self.scripts);
         untried.retain(|line| !self.untried.contains(line));
         self.untried.extend(untried);
 
@@ -202,9 +191,7 @@ impl Session {
 
         let mut findings = self.check_tokens(graph, &view, &mut loader, extent);
         findings.extend(self.try_formulas(&view, &mut loader));
-        if self.scripts != Scripts::LeaveOut {
-            findings.extend(self.try_rewards(graph, &view, &mut loader, &resolved, folder, extent));
-        }
+        findings.extend(self.try_rewards(graph, &view, &mut loader, &resolved, folder, extent));
         self.data_cache = data_cache;
 
         let mut seen = HashSet::new();
@@ -335,10 +322,10 @@ impl Session {
         let mut conclusive = vec![];
         for scoring in &view.scorings {
             let index = scoring.reward.0 as usize;
-            if resolved.get(index) != Some(&true) {
+            let reward = &graph.rewards[index];
+            if !resolved[index] || !self.scripts.allow(reward) {
                 continue;
             }
-            let reward = &graph.rewards[index];
             let Some(key) = trial_key(trial_kind, reward, (view, scoring), &stamps, (folder, &user_python)) else {
                 continue;
             };

@@ -16,7 +16,7 @@ use rlhf_workers::python;
 
 /// The time of each reward, measured on the first rows on this machine; 0 if
 /// unknown. Cached on disk, and measured only if scripts may run. In a mixture, it is the mean over the responses of all tasks.
-pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<RewardTime> {
+pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: &Scripts) -> Vec<RewardTime> {
     let mut times = vec![RewardTime::default(); graph.rewards.len()];
     for (task, share) in graph.by_task().iter().zip(task_shares(graph)) {
         for (total, time) in times.iter_mut().zip(seconds_in_task(task, folder, scripts)) {
@@ -27,7 +27,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Rew
     times
 }
 
-fn seconds_in_task(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<RewardTime> {
+fn seconds_in_task(graph: &Graph, folder: &Path, scripts: &Scripts) -> Vec<RewardTime> {
     let mut seconds = vec![RewardTime::default(); graph.rewards.len()];
     if seconds.is_empty() {
         return seconds;
@@ -52,7 +52,7 @@ fn seconds_in_task(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Reward
         };
 
         let measured = cache.get_or_compute(&key, || {
-            if scripts == Scripts::LeaveOut {
+            if !scripts.allow(reward) {
                 return None;
             }
             let python = python::for_rewards(graph, folder);

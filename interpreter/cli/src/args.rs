@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use rlhf_driver::run::TRACKERS;
-use rlhf_driver::{Dtype, PlacementOptions};
+use rlhf_driver::{Dtype, PlacementOptions, Trust};
 use rlhf_plan::job;
 use rlhf_plan::layout::Layout;
 
@@ -50,15 +50,13 @@ impl Cli {
 /// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Check programs and their data for mistakes, without loading a model. This executes the programs' reward code,
-    /// unless you pass `--no-scripts`
+    /// Check programs and their data for mistakes, without loading a model.
     Check(Check),
     /// Format programs
     Fmt(Fmt),
     /// Show a program's dataflow graph
     Graph(Graph),
-    /// Search for the fastest parallelism plan, and estimate its time and memory. This executes the program's reward
-    /// code, unless you pass `--no-scripts`
+    /// Search for the fastest parallelism plan, and estimate its time and memory.
     Plan(PlanFor),
     /// Train the models of a program, or resume a run
     Run(Run),
@@ -124,18 +122,38 @@ pub struct Check {
     /// Print the first N rows, up to 256, as the model reads them, with the trained tokens between ⟦ and ⟧
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=256))]
     pub show_rows: Option<u16>,
-    /// Do not run the program's reward code; use this for untrusted programs. This is the default with `--format github`
-    #[arg(long)]
-    pub no_scripts: bool,
-    /// Run reward code even with `--format github`
-    #[arg(long, conflicts_with = "no_scripts")]
-    pub scripts: bool,
+    /// Reward code that may run
+    #[command(flatten)]
+    pub scripts: Scripts,
     /// Apply safe fixes to the files, and report the remaining problems
     #[arg(long, conflicts_with = "watch")]
     pub fix: bool,
     /// Check again whenever the program, its libraries or its data change
     #[arg(long)]
     pub watch: bool,
+}
+
+/// The flags that say which reward code runs in a command that does not train.
+#[derive(Debug, Args)]
+pub struct Scripts {
+    /// Run all the program's reward code, with your permissions, to test or time it [default: only shipped rewards, and the
+    /// functions that the command line names]
+    #[arg(long)]
+    pub scripts: bool,
+    /// Run no reward code at all, and start no other process
+    #[arg(long, conflicts_with = "scripts")]
+    pub no_scripts: bool,
+}
+
+impl Scripts {
+    /// Converts to the library's option.
+    pub fn trust(&self) -> Trust {
+        match self {
+            Scripts { scripts: true, .. } => Trust::All,
+            Scripts { no_scripts: true, .. } => Trust::Nothing,
+            _ => Trust::Named,
+        }
+    }
 }
 
 /// `--params`, which goes with every `name=value`.
@@ -191,6 +209,9 @@ pub struct Graph {
     /// Placement of calls, with `--program`
     #[command(flatten)]
     pub plan: Plan,
+    /// Reward code that may run
+    #[command(flatten)]
+    pub scripts: Scripts,
 }
 
 /// Placement flags. They override the program's own plan. Without any plan there is one rank, or one per process of an external
@@ -245,9 +266,9 @@ pub struct PlanFor {
     /// Assume the prompt and response lengths of this run directory
     #[arg(long, value_name = "RUN")]
     pub like: Option<PathBuf>,
-    /// Do not run the program's reward code. Rewards without an earlier timing are assumed to take no time
-    #[arg(long)]
-    pub no_scripts: bool,
+    /// Reward code that may run
+    #[command(flatten)]
+    pub scripts: Scripts,
     /// Random seed of the search; the same seed gives the same plan
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
@@ -647,6 +668,9 @@ pub struct Sweep {
     /// Check the variants and list the runs, without starting any
     #[arg(long)]
     pub dry_run: bool,
+    /// With `--dry-run`, test all the programs' reward code, as a sweep does before it trains
+    #[arg(long, requires = "dry_run")]
+    pub scripts: bool,
     /// Stop each run after iteration N. Learning-rate and other schedules keep the program's length
     #[arg(long, value_name = "N")]
     pub iterations: Option<usize>,

@@ -15,11 +15,11 @@ use rlhf_lang::source::Sources;
 
 use crate::error::has_errors;
 use crate::plan::devices::Devices;
+use crate::plan::dtypes;
 use crate::plan::review::Review;
-use crate::plan::{dtypes, workload};
 use crate::run::parent::prompts;
 use crate::servers::ServerCommand;
-use crate::{Program, Result, caller_terms, examples, guessed_secrets};
+use crate::{Program, Result, Trust, caller_terms, examples, guessed_secrets};
 
 /// Options of [`check()`]. The defaults are those of `rlhf check`.
 #[derive(Clone, Debug, Default)]
@@ -28,10 +28,8 @@ pub struct CheckOptions {
     pub on: Option<String>,
     /// Reads every row of the data rather than the first 256.
     pub all_rows: bool,
-    /// Runs none of the program's reward code and sends no request to the hub: for programs that are not trusted.
-    pub no_scripts: bool,
-    /// Tells the observer before reward code runs, once per user, folder and set of scripts.
-    pub announce_scripts: bool,
+    /// The reward code that may run.
+    pub trust: Trust,
     /// Receiver of status messages and progress.
     pub observer: SharedObserver,
     /// Dtype of the models that declare none, in the estimates for a cluster; by default that of its devices.
@@ -49,6 +47,8 @@ pub struct CheckReport {
     /// One sentence for each thing that could not be checked: a hub model whose configuration was not available, a
     /// dataset, reward or environment that was not tried, or the `Example:` lines.
     pub unchecked: Vec<String>,
+    /// The sentence that names the rewards which [`CheckOptions::trust`] has kept from running.
+    pub withheld: Option<String>,
     /// The shell command that starts each inference server of the program.
     pub servers: Vec<String>,
     /// How each dataset is read, and the rows that [`Checker::check_with_rows`] was asked for.
@@ -64,8 +64,8 @@ impl CheckReport {
 
 /// Checks a program, its data, tokenizers, rewards and placement, as `rlhf check` does.
 ///
-/// Unless [`CheckOptions::no_scripts`] is set, this **runs the program's reward code** on a few rows, and downloads the
-/// configurations and tokenizers of hub models.
+/// It runs the reward code that [`CheckOptions::trust`] allows on a few rows, and downloads the configurations and tokenizers
+/// of hub models.
 ///
 /// # Errors
 ///
@@ -91,7 +91,7 @@ impl Checker {
         Ok(Checker {
             options: options.clone(),
             devices: devices.transpose()?,
-            session: Session::new(workload::scripts(options.no_scripts)),
+            session: Session::new(Scripts::LeaveOut),
             unreachable: BTreeMap::new(),
         })
     }
@@ -105,7 +105,7 @@ impl Checker {
     pub fn check_with_rows(&mut self, program: &Program, shown_rows: usize) -> CheckReport {
         let mut preview = Preview::default();
         let compiled = program.compile();
-        let examples = examples::check(program, &compiled, workload::scripts(self.options.no_scripts));
+        let examples = examples::check(program, &compiled, self.options.trust);
         let mut sources = compiled.sources;
         let mut diagnostics = compiled.diagnostics;
         diagnostics.extend(examples.diagnostics);
@@ -132,6 +132,7 @@ impl Checker {
             diagnostics,
             sources,
             unchecked,
+            withheld: compiled.graph.and_then(|graph| self.options.trust.notice(program, &graph)),
             preview,
             servers: servers.iter().map(ServerCommand::line).collect(),
         }
@@ -161,12 +162,14 @@ impl Checker {
     }
 
     /// Runs the rules that read files on a compiled program, and adds the data excerpts that they quote to `sources`.
+    /// It runs no reward code.
     #[doc(hidden)]
     pub fn check_files(&mut self, graph: &Graph, folder: &Path, sources: &mut Sources) -> Vec<Diagnostic> {
         self.check_graph(graph, folder, None, sources)
     }
 
-    /// [`Checker::check_files`]. With the graph's `program`, a lack of memory comes with the settings that fit.
+    /// [`Checker::check_files`]. With the graph's `program`, rewards are tried, and a lack of memory comes with the settings
+    /// that fit.
     fn check_graph(
         &mut self,
         graph: &Graph,
@@ -174,12 +177,8 @@ impl Checker {
         program: Option<&Program>,
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
-        let CheckOptions { observer, .. } = &self.options;
-        let scripts = workload::scripts(self.options.no_scripts);
-        if self.options.announce_scripts && scripts == Scripts::Run {
-            rlhf_check::announce_scripts(graph, folder, observer);
-        }
-
+        let CheckOptions { observer, trust, .. } = &self.options;
+        self.session.scripts = program.map_or(Scripts::LeaveOut, |program| trust.scripts(program, graph));
         let extent = self.extent();
         let mut diagnostics = self.session.check(graph, folder, extent, sources, observer);
 
@@ -188,7 +187,7 @@ impl Checker {
             diagnostics.extend(dtypes::check_effect(&graph, dtype));
             dtypes::declare(graph.to_mut(), dtype);
         }
-        let review = Review { graph: &graph, folder, program, scripts, observer };
+        let review = Review { graph: &graph, folder, program, scripts: &self.session.scripts, observer };
         let plan_diagnostics = rlhf_check::silence(review.findings(self.devices.as_ref()), sources);
 
         // A context overflow found for an actual prompt is more precise than one estimated from the mean length.
@@ -211,7 +210,7 @@ impl Checker {
         let mut refusals = vec![];
         for model in HubModel::all(graph, folder) {
             let id = &model.id;
-            if !self.options.no_scripts && !self.unreachable.contains_key(id) {
+            if self.options.trust != Trust::Nothing && !self.unreachable.contains_key(id) {
                 match model.preview(&self.options.observer) {
                     Ok(()) => continue,
                     Err(mut failure) if failure.lacks_files => {

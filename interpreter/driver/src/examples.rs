@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use rlhf_base::secrets;
-use rlhf_check::Scripts;
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
@@ -17,7 +16,7 @@ use rlhf_plan::job::{EvalJob, Event};
 use serde_json::{Value, json};
 
 use crate::launch::{SingleRank, Target};
-use crate::{Error, Program, Result};
+use crate::{Error, Program, Result, Trust};
 
 /// Result of [`check`].
 #[derive(Default)]
@@ -31,7 +30,7 @@ pub struct ExampleReport {
 type Outcome = Result<Value, Box<Diagnostic>>;
 
 /// Evaluates the examples in the user's files. Without any, it starts no process.
-pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> ExampleReport {
+pub fn check(program: &Program, compiled: &Compiled, trust: Trust) -> ExampleReport {
     let mut report = ExampleReport::default();
     // The examples would repeat the program's errors.
     if compiled.diagnostics.iter().any(|diagnostic| diagnostic.is_language_error()) {
@@ -42,7 +41,7 @@ pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> Exampl
     let jobs = Vec::from_iter(examples.iter().flat_map(|(_, jobs)| jobs));
     let outcomes = if jobs.is_empty() {
         Ok(vec![])
-    } else if scripts == Scripts::LeaveOut {
+    } else if trust == Trust::Nothing {
         // Starting a rank begins with a search for libtorch, which may run the project's Python.
         Err(String::from("no process is started when scripts are disabled"))
     } else {

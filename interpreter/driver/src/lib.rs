@@ -45,6 +45,7 @@ pub mod shell;
 mod shipped_data;
 #[doc(hidden)]
 pub mod sweep;
+mod trust;
 
 pub use check::{CheckOptions, CheckReport, Checker, check};
 pub use error::{Error, ErrorKind, Result};
@@ -62,3 +63,4 @@ pub use rlhf_plan::layout::Layout;
 pub use rlhf_reports::RunDiagnostic;
 pub use run::{Event, Run, RunOptions, RunSummary, Status, branch, extend, resume, start};
 pub use run_dir::{Metrics, RunDir};
+pub use trust::Trust;

@@ -27,7 +27,7 @@ use crate::{Program, shipped_data};
 
 /// The form of a value that holds paths.
 #[derive(Clone, Copy, PartialEq)]
-enum PathKind {
+pub enum PathKind {
     /// Files and globs with commas between them, `DIRECTORY:SPLIT` or `WORKBOOK:SHEET`.
     Rows,
     /// A Python file or module, which `:NAME` may follow.
@@ -120,21 +120,12 @@ impl<'p> PathResolver<'p> {
         }
 
         for reward in &mut graph.rewards {
-            if let RewardSource::Command { command, span } = &reward.source
+            if let RewardSource::Command { span, .. } = &reward.source
                 && let Some(folder) = task_folders.get(&span.file)
-                && self.belongs_in(command, folder)
             {
                 reward.options.command_folder = Some(folder.display().to_string());
             }
         }
-    }
-
-    /// Whether the command of a task belongs in that task's folder. A user's own program may have the command's files instead.
-    fn belongs_in(&self, command: &str, task_folder: &Path) -> bool {
-        let words = command.split(|c: char| c.is_whitespace() || "\"';".contains(c));
-        let names_file_in =
-            |folder: &Path| words.clone().any(|word| Path::new(word).is_relative() && folder.join(word).is_file());
-        self.program.is_shipped() || (names_file_in(task_folder) && !names_file_in(&self.program.folder))
     }
 
     /// Returns a value with each of its paths resolved.
@@ -331,7 +322,7 @@ fn is_share(source: &str) -> bool {
 }
 
 /// The entries of `score=`, each with the kind of its path if it has one.
-fn score_entries(list: &str) -> Vec<(Option<PathKind>, String)> {
+pub fn score_entries(list: &str) -> Vec<(Option<PathKind>, String)> {
     // The path of an existing file may contain commas, and is then not split into entries.
     let (file, function) = split_suffix(PathKind::Code, list);
     if !function.contains(',') && Path::new(file).is_file() {

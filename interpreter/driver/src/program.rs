@@ -49,24 +49,20 @@ pub struct Program {
 }
 
 impl Program {
-    /// Reads a file, or else a shipped algorithm by its bare name, such as `grpo`. For a name, a copy in the `algorithms/` of the
-    /// working directory or of the checkout comes first, so that edits count and its data is found.
+    /// Reads a shipped algorithm by its bare name, such as `grpo`, or else a file. In a checkout, the algorithm is the file in
+    /// `algorithms/`, so that edits count and its data is found.
     pub fn open(word: &str) -> Result<Program> {
-        let path = Path::new(word);
-        let error = match read(path) {
-            Ok(bytes) => return Program::of_file(path, bytes),
-            Err(error) => error,
+        let Some(text) = shipped(word) else {
+            let path = Path::new(word);
+            return Program::of_file(path, read(path).map_err(|error| unreadable(path, &error))?);
         };
 
-        let Some(text) = shipped(word) else {
-            return Err(unreadable(path, &error));
-        };
-        let checkout = std::env::var_os("RLHF_ROOT").map(PathBuf::from);
-        for folder in std::iter::once(PathBuf::new()).chain(checkout) {
-            let path = folder.join("algorithms").join(format!("{word}.rlhf"));
-            if let Ok(bytes) = std::fs::read(&path) {
-                return Program::of_file(&path, bytes);
-            }
+        let in_checkout = disk::path_from_env("RLHF_ROOT").map(|root| root.join(format!("algorithms/{word}.rlhf")));
+        if let Some(path) = in_checkout
+            && let Ok(bytes) = std::fs::read(&path)
+        {
+            let working_dir = std::env::current_dir().unwrap_or_default();
+            return Program::of_file(path.strip_prefix(working_dir).unwrap_or(&path), bytes);
         }
         Ok(Program::from_text(&format!("{word}.rlhf"), text, shipped_data::folder(text)))
     }
@@ -177,7 +173,6 @@ impl Program {
         let names = self.params.iter().map(|(name, _)| name.as_str());
         let given = Vec::from_iter(names.filter(|name| !self.is_stored && !self.inherited.contains_key(*name)));
         let mut compiled = compile::lint(lowered, &Request { overrides: &overrides, ..request }, &given);
-        compiled.diagnostics.retain(|d| !rlhf_lang::lint::is_editor_only(d));
         if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
             python_objects::locate(graph, objects);
         }
@@ -232,6 +227,13 @@ impl Program {
     pub(crate) fn origin_folder(&self, name: &str) -> PathBuf {
         let of_file = self.origins.iter().find(|(other, _)| other == name).map(|(_, origin)| &origin.folder);
         of_file.or(self.inherited.get(name)).cloned().unwrap_or(".".into())
+    }
+
+    /// Whether the caller has written an override itself, rather than a params file or an earlier run.
+    pub(crate) fn is_given_directly(&self, name: &str) -> bool {
+        let is_from_file = self.origins.iter().any(|(other, _)| other == name);
+        let is_from_run = self.is_stored || self.inherited.contains_key(name);
+        self.params.iter().any(|(other, _)| other == name) && !is_from_file && !is_from_run
     }
 
     /// Whether this is a shipped algorithm, unedited.

@@ -1,7 +1,7 @@
 //! Session state: the open documents and the position encoding.
 
 use lsp_types::{InitializeParams, PositionEncodingKind, Uri};
-use rlhf_driver::{CheckOptions, Checker};
+use rlhf_driver::{CheckOptions, Checker, Trust};
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::Encoding;
 
@@ -28,7 +28,7 @@ pub struct View<'s> {
 
 impl<'a> Session<'a> {
     pub fn new(options: &'a Options, encoding: Encoding) -> Self {
-        let check = CheckOptions { no_scripts: true, ..CheckOptions::default() };
+        let check = CheckOptions { trust: Trust::Nothing, ..CheckOptions::default() };
         Session {
             checker: Checker::new(&check).ok().filter(|_| options.checks_files),
             options,

@@ -21,10 +21,9 @@ impl Allow {
         RULES.iter().any(|rule| rule.code == self.code && rule.is_retired())
     }
 
-    /// Whether the comment silences `code`. The trial (M145) replaced the retired rules, so allowing one of those
-    /// allows M145.
+    /// Whether the comment silences `code`. The trial (M145) replaced M146, so allowing that allows M145.
     fn covers(&self, code: &str) -> bool {
-        self.code == code || code == Code::FailedTrial.as_str() && self.is_retired()
+        self.code == code || code == Code::FailedTrial.as_str() && self.code == Code::ReversedCredit
     }
 }
 

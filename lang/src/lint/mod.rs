@@ -11,8 +11,6 @@ mod e028_one_choice_per_round;
 mod gradients;
 mod l002_unused_param;
 mod l006_constant_metric;
-mod l009_undocumented_param;
-mod l010_bare_constant;
 mod l013_epochs_with_rounds;
 mod l015_paused_episodes;
 mod m101_unanchored_policy;
@@ -76,7 +74,6 @@ mod trial;
 pub(crate) use allow::allow;
 pub use allow::allowed;
 pub(crate) use l002_unused_param::check as ineffective_overrides;
-pub(crate) use l010_bare_constant::check as bare_constants;
 pub(crate) use reward_record::record_rewards;
 
 use crate::diag::{Code, Diagnostic};
@@ -174,8 +171,8 @@ rules! {
     ConstantMetric l006_constant_metric: Graph(check),
     UnexplainedAllow l007_unexplained_allow: Compiler,
     UselessAllow l008_useless_allow: Compiler,
-    UndocumentedParam l009_undocumented_param: Graph(check),
-    BareConstant l010_bare_constant: Compiler,
+    UndocumentedParam l009_undocumented_param: Retired,
+    BareConstant l010_bare_constant: Retired,
     UnchangingState l011_unchanging_state: Compiler,
     ImpossibleCase l012_impossible_case: Compiler,
     EpochsWithRounds l013_epochs_with_rounds: Graph(check),
@@ -315,7 +312,7 @@ enum Stage {
     GraphAndData(Check),
     /// Another crate, since it needs data, checkpoints, devices or a run.
     Outside,
-    /// No stage: the trial, M145, has replaced the rule. Its code stays valid in `allow`.
+    /// No stage: the rule has been deleted. Its code stays valid in `allow`.
     Retired,
 }
 
@@ -348,11 +345,6 @@ impl Rule {
     fn is_reported_later(&self) -> bool {
         matches!(self.stage, Stage::Outside | Stage::GraphAndData(_))
     }
-}
-
-/// Whether a diagnostic says nothing about correctness, so that only editors show it.
-pub fn is_editor_only(diagnostic: &Diagnostic) -> bool {
-    diagnostic.code == Code::BareConstant
 }
 
 /// Runs all graph rules, in the order of their codes.

@@ -6,6 +6,7 @@ path of a TOML file, or a list of such paths. `options` takes any flag of the co
 """
 
 import json
+import sys
 from contextlib import closing
 
 from ._batch import Batch
@@ -25,6 +26,7 @@ def check(program: StrPath, /, *, params: Params = NONE, options: Arguments = NO
     """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
     with closing(Objects()) as objects:
         process = capture(objects.command("check", {**options, "format": "json"}, program, params, more))
+    _show_untested(process.stderr)
 
     lines = map(json.loads, process.stdout.splitlines())
     diagnostics = [parse(Diagnostic, line) for line in lines if line.get("event") not in ("data", "row")]
@@ -56,6 +58,7 @@ def plan(
     flags = {"on": on, "layout": layout, "like": like, "dtype": dtype, **options, "json": True}
     with closing(Objects()) as objects:
         process = capture(objects.command("plan", flags, program, params, more))
+    _show_untested(process.stderr)
 
     answer = json.loads(process.stdout or "{}")
     diagnostics = [parse(Diagnostic, fields) for fields in answer.get("diagnostics", [])]
@@ -91,6 +94,13 @@ def resume(
     """Resumes a run from its last save. `steps=` or `epochs=` extends it; like `iterations`, they count from its beginning."""
     flags = {"resume": directory, "iterations": iterations, **options, "json": True}
     return Run(arguments("run", flags, more=length), directory, quiet=quiet)
+
+
+def _show_untested(remarks: bytes) -> None:
+    """Passes on the line that names the rewards whose code did not run."""
+    for line in remarks.decode(errors="replace").splitlines():
+        if "`--scripts`" in line:
+            print(line.replace("--scripts", 'options={"scripts": True}'), file=sys.stderr)
 
 
 def _start(

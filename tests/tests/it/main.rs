@@ -31,6 +31,7 @@ mod iteration_overlap;
 mod kept_checkpoints;
 mod launch_order;
 mod library;
+mod looking;
 mod lost_input;
 mod methods;
 mod micro_batches;

@@ -128,7 +128,7 @@ fn reward_processes_end_after_a_check_or_a_killed_run() {
     scene.write("late.py", &ENDLESS.replace("(response)", "(response, answer)"));
     rlhf_test_support::time_limit::growing(Duration::from_secs(1), |limit| {
         scene.write("gold.rlhf", &gold.replace("timeout: 60", &format!("timeout: {}, otherwise: 0", limit.as_secs())));
-        let ran = scene.rlhf(&["check", "gold.rlhf"]);
+        let ran = scene.rlhf(&["check", "gold.rlhf", "--scripts"]);
         if scene.exists("begun") { Ok(()) } else { Err(ran) }
     })
     .expect("check calls it");
@@ -214,7 +214,7 @@ fn reward_is_imported_once_per_run_or_check() {
     let scene = Scene::with(&[("late.py", code), ("late.rlhf", &program)]);
     scene.train(&["late.rlhf", "--out", "run"]);
     assert_eq!(scene.read("late.py.log"), ".");
-    assert_eq!(scene.rlhf(&["check", "late.rlhf"]).code, 0);
+    assert_eq!(scene.rlhf(&["check", "late.rlhf", "--scripts"]).code, 0);
     assert_eq!(scene.read("late.py.log"), "..");
 
     scene.write("late.py", &format!("import no_such_package\n{code}"));

@@ -214,7 +214,7 @@ fn check_retries_a_reward_after_its_package_is_installed() {
     // Files beside the script count as part of it.
     let site = Scene::new();
     let check = || {
-        let mut command = scene.command(&["check", "p.rlhf"]);
+        let mut command = scene.command(&["check", "p.rlhf", "--scripts"]);
         let output = command.env("PYTHONPATH", site.path("")).output();
         output.expect("it starts").status.code()
     };

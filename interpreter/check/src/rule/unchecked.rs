@@ -40,7 +40,7 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
 
 /// One sentence for each dataset that is not read, and for each reward or environment that is not called. `graph` is that of one task,
 /// and `whole` that of the run.
-pub fn untried([graph, whole]: [&Graph; 2], view: &View, files: &[Option<Files>], scripts: Scripts) -> Vec<String> {
+pub fn untried([graph, whole]: [&Graph; 2], view: &View, files: &[Option<Files>], scripts: &Scripts) -> Vec<String> {
     let unread = graph.data.iter().zip(files).filter(|(data, files)| data.format == DataFormat::Hf && files.is_none());
     let mut lines = Vec::from_iter(unread.map(|(data, _)| {
         format!("`{}` was not read, since it is not on this machine; no reward was tried on it", data.path)
@@ -52,7 +52,9 @@ pub fn untried([graph, whole]: [&Graph; 2], view: &View, files: &[Option<Files>]
             _ if whole.calls(RewardId(index)) && !graph.calls(RewardId(index)) => continue,
             _ if reward.turns.is_some() => "only a run starts an environment",
             RewardSource::Http { .. } => "a check sends no request to a service",
-            _ if scripts == Scripts::LeaveOut => "scripts are disabled",
+            _ if *scripts == Scripts::LeaveOut => "scripts are disabled",
+            // The caller has chosen these, and says so.
+            _ if !scripts.allow(reward) => continue,
             _ if !calls.any(|call| needs_rows(view, call, reward)) => "it gets no column with a right answer",
             _ => continue,
         };

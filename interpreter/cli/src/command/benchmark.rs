@@ -149,7 +149,7 @@ fn run_harness(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()
     }
 
     let mut command = Command::new(&python);
-    command
+    python::isolate(&mut command)
         .args(["-c", HARNESS, "--model", "hf", "--tasks", &args.tasks])
         .args(["--device", device, "--model_args", &model_args.to_string()])
         .arg("--output_path")

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rlhf_base::disk;
-use rlhf_driver::{CheckOptions, CheckReport, Checker, Error, Level, Program, Result};
+use rlhf_driver::{CheckOptions, CheckReport, Checker, Error, Level, Program, Result, Trust};
 use rlhf_lang::display::number;
 
 use crate::args::{Check, Deny};
@@ -21,9 +21,12 @@ pub fn check(args: &Check) -> Result<u8> {
     let mut checker = Checker::new(&CheckOptions {
         on: args.on.clone(),
         all_rows: args.all_rows,
-        // CI checks untrusted pull requests, so GitHub's format runs the program's Python code only with `--scripts`.
-        no_scripts: args.no_scripts || args.format == Format::Github && !args.scripts,
-        announce_scripts: args.format == Format::Human,
+        // In a pull request, even the shipped rewards and the models to download may be a stranger's choice.
+        trust: if args.format == Format::Github && !args.scripts.scripts {
+            Trust::Nothing
+        } else {
+            args.scripts.trust()
+        },
         observer: progress::verbose(),
         dtype: args.dtype.map(Into::into),
     })?;
@@ -106,6 +109,9 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
             _ => report::preview::print_rows(preview),
         }
 
+        if let Some(line) = checked.report.withheld.as_ref().filter(|_| !args.scripts.no_scripts) {
+            output::err(&format!("{line}\n"));
+        }
         if args.format == Format::Human {
             for line in preview.lines() {
                 output::err(&format!("data  {line}\n"));

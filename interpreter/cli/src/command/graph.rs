@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rlhf_base::secrets;
 use rlhf_driver::plan::{dtypes, placement};
-use rlhf_driver::{Error, Program, Result};
+use rlhf_driver::{Error, PlanOptions, Program, Result};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{self, show};
 use rlhf_lang::source::Sources;
@@ -51,8 +51,13 @@ pub fn graph(args: &Graph) -> Result<u8> {
 
 /// Formats the instruction lists of all ranks.
 fn instruction_lists(args: &Graph, program: &Program, mut graph: graph::Graph, mut sources: Sources) -> Result<String> {
-    let (chosen, mut diagnostics) =
-        placement::choose(&args.plan.options(), program, &mut graph, &mut sources, &progress::verbose())?;
+    let options = PlanOptions {
+        placement: args.plan.options(),
+        trust: args.scripts.trust(),
+        observer: progress::verbose(),
+        ..PlanOptions::default()
+    };
+    let (chosen, mut diagnostics) = placement::choose(&options, program, &mut graph, &mut sources)?;
     let shapes = placement::local_shapes(&graph, &program.folder);
     if let Some(placement) = &chosen {
         diagnostics.extend(placement.check(&graph, &shapes));

@@ -54,7 +54,7 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
         placement: args.plan.options(),
         prompt_tokens: args.prompt_tokens,
         response_tokens: args.response_tokens,
-        no_scripts: args.no_scripts,
+        trust: args.scripts.trust(),
         seed: args.seed,
         observer: progress::verbose(),
         like: args.like.clone(),
@@ -66,7 +66,7 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
     // Only forecasts for GPUs have a range of times.
     let assumes_cpu = args.on.is_none() && plan.forecast.range.is_none();
     // Looking for a GPU starts a Python interpreter, possibly the project's own, which `--no-scripts` forbids.
-    if assumes_cpu && !args.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) {
+    if assumes_cpu && !args.scripts.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) {
         super::mention_gpu("this plan is for the CPU; `--on gpus` plans for");
     }
     write(args, &plan)

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_driver::params::Params;
 use rlhf_driver::sweep::{RunState, Sweep, SweepEvent, SweepReport, SweepRun};
-use rlhf_driver::{Error, ErrorKind, Program, Result, RunOptions};
+use rlhf_driver::{Error, ErrorKind, Program, Result, RunOptions, Trust};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Sources;
 use rlhf_reports::{Variant, results_table};
@@ -28,7 +28,7 @@ pub fn sweep(args: &args::Sweep) -> Result<u8> {
     if !args.dry_run {
         sweep.lock()?;
     }
-    let (warnings, sources) = sweep.check()?;
+    let (warnings, sources) = sweep.check(if args.dry_run && !args.scripts { Trust::Named } else { Trust::All })?;
     print_diagnostics(args, &sources, &warnings);
     let runs = sweep.runs();
     let dir = sweep.dir().to_path_buf();

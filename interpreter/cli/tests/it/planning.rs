@@ -243,7 +243,7 @@ fn plan_counts_the_time_of_a_slow_reward() {
     scene.write("large.rlhf", &format!("{reward}{program}"));
     scene.write("right.py", "import time\ndef right(t):\n    time.sleep(0.01)\n    return 1.0\n");
 
-    let plan = scene.rlhf(&["plan", "large.rlhf", "--on", "8:h200", "--json"]);
+    let plan = scene.rlhf(&["plan", "large.rlhf", "--on", "8:h200", "--scripts", "--json"]);
     assert_eq!(plan.code, 0, "{}", plan.err);
     let forecast: Value = serde_json::from_str(&plan.out).expect("JSON");
 

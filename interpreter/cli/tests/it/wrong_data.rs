@@ -49,7 +49,7 @@ fn scene() -> Scene {
 fn data_mistakes_each_give_exactly_the_expected_diagnostic() {
     let scene = scene();
     for (name, expected) in programs() {
-        let ran = scene.rlhf(&["check", &name, "--format", "json"]);
+        let ran = scene.rlhf(&["check", &name, "--scripts", "--format", "json"]);
         let diagnostics: Vec<Value> =
             ran.out.lines().map(|l| serde_json::from_str(l).expect("one JSON object per line")).collect();
         let reported: Vec<(usize, String)> = diagnostics
@@ -70,7 +70,7 @@ fn data_mistakes_each_give_exactly_the_expected_diagnostic() {
 fn data_diagnostics_fit_on_one_line() {
     let scene = scene();
     for (name, _) in programs() {
-        let ran = scene.rlhf(&["check", &name, "--format", "json"]);
+        let ran = scene.rlhf(&["check", &name, "--scripts", "--format", "json"]);
         for line in ran.out.lines() {
             let diagnostic: Value = serde_json::from_str(line).expect("one JSON object per line");
             let message = diagnostic["message"].as_str().unwrap_or_default();

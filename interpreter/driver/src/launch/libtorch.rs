@@ -13,6 +13,7 @@ use std::sync::{Mutex, PoisonError};
 use rlhf_base::{disk, secrets};
 use rlhf_plan::job::DeviceType;
 use rlhf_workers::process::environment::LIBRARY_PATH;
+use rlhf_workers::python::isolate;
 
 use super::library_path;
 use crate::hardware::gpus::{self, Gpu};
@@ -273,7 +274,7 @@ fn describe_indexes(build: &str) -> String {
 }
 
 fn torch_of(python: &str) -> Option<PathBuf> {
-    let output = Command::new(python).args(["-c", LOCATE_TORCH_SCRIPT]).stdin(Stdio::null()).output();
+    let output = isolate(&mut Command::new(python)).args(["-c", LOCATE_TORCH_SCRIPT]).stdin(Stdio::null()).output();
     script::answer(output.ok()).ok().map(PathBuf::from)
 }
 

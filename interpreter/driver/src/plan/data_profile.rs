@@ -13,8 +13,7 @@ use rlhf_plan::estimate::work::{MeanLengths, RewardTime};
 
 use super::PlanOptions;
 use super::like::{self, KnownLengths};
-use super::workload::scripts;
-use crate::{Error, Result};
+use crate::{Error, Program, Result, Trust};
 
 /// Prompt length in tokens if the data does not give one.
 const DEFAULT_PROMPT_TOKENS: f64 = 128.0;
@@ -34,7 +33,7 @@ pub struct DataProfile {
 
 impl DataProfile {
     /// Measures the first rows, unless the `prompt` length is given. Rewards without a cached timing run if `scripts` allows.
-    pub fn of(graph: &Graph, folder: &Path, prompt: Option<u32>, scripts: Scripts) -> DataProfile {
+    pub fn of(graph: &Graph, folder: &Path, prompt: Option<u32>, scripts: &Scripts) -> DataProfile {
         let measured = || rlhf_check::prompt_tokens(graph, folder);
         DataProfile {
             lengths: MeanLengths {
@@ -85,8 +84,8 @@ impl DataProfile {
         DataProfile { lengths, recorded: recorded.rollouts, ..self.clone() }
     }
 
-    /// Measures like [`DataProfile::of`], but lengths in the options take precedence.
-    pub fn with_options(graph: &Graph, folder: &Path, options: &PlanOptions) -> Result<DataProfile> {
+    /// Measures like [`DataProfile::of`], but lengths in the options take precedence. Says which rewards were not timed.
+    pub fn with_options(graph: &Graph, program: &Program, options: &PlanOptions) -> Result<DataProfile> {
         let limits = graph.rollouts.iter().map(|r| graph.axis(r.tokens).size);
         let longest = limits.filter_map(|size| match size {
             AxisSize::Ragged(n) => Some(n),
@@ -101,12 +100,14 @@ impl DataProfile {
             ));
         }
 
-        let scripts = scripts(options.no_scripts);
         let run = options.like.as_deref().map(|run| like::read(run, &options.observer));
         let run = run.transpose()?.unwrap_or_default();
         let prompt = options.prompt_tokens.or(run.prompt.map(|mean| mean.ceil() as u32));
 
-        let mut data = DataProfile::of(graph, folder, prompt, scripts);
+        let mut data = DataProfile::of(graph, &program.folder, prompt, &options.trust.scripts(program, graph));
+        if let Some(notice) = options.trust.notice(program, graph).filter(|_| options.trust == Trust::Named) {
+            options.observer.message(&notice);
+        }
         data.lengths.response = options.response_tokens.map(f64::from).or(run.response);
         if options.response_tokens.is_none() {
             data.recorded = run.rollouts;

@@ -30,7 +30,7 @@ use rlhf_reports::headline;
 use crate::error::has_errors;
 use crate::hardware::{cluster, gpus};
 use crate::run::requested_device;
-use crate::{Error, Program, Result};
+use crate::{Error, Program, Result, Trust};
 use data_profile::DataProfile;
 use devices::Devices;
 pub use placement::PlacementOptions;
@@ -48,8 +48,8 @@ pub struct PlanOptions {
     pub prompt_tokens: Option<u32>,
     /// Mean tokens per response, around which lengths vary up to the program's limit; by default all reach the limit.
     pub response_tokens: Option<u32>,
-    /// Runs none of the program's reward code. Rewards that were not timed before then cost nothing.
-    pub no_scripts: bool,
+    /// The reward code that may run, to be timed. Other rewards cost nothing, unless they were timed before.
+    pub trust: Trust,
     /// Seed of the search.
     pub seed: u64,
     /// Receiver of status messages and progress.
@@ -96,8 +96,8 @@ impl Plan {
 
 /// Finds the fastest placement of a program on a cluster, or estimates the given one, as `rlhf plan` does.
 ///
-/// It needs only the models' `config.json`, which it downloads, and none of the devices. Unless [`PlanOptions::no_scripts`] is
-/// set, it **runs the program's reward code** to time it.
+/// It needs only the models' `config.json`, which it downloads, and none of the devices. It runs the reward code that
+/// [`PlanOptions::trust`] allows, to time it.
 ///
 /// # Errors
 ///
@@ -154,7 +154,7 @@ fn search_or_estimate(
     }
 
     let (shapes, configs) = workload::models(&graph, &program.folder, observer)?;
-    let mut data = DataProfile::with_options(&graph, &program.folder, options)?;
+    let mut data = DataProfile::with_options(&graph, program, options)?;
     if options.prompt_tokens.is_none() {
         data = data.for_device(&cluster.device, &graph, &program.folder, observer);
     }
@@ -268,6 +268,8 @@ fn target_devices(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) ->
 
 /// Whether a run of so many ranks would try this machine's GPUs.
 fn takes_gpus(options: &PlanOptions, ranks: usize) -> Result<bool> {
-    // Looking for a GPU starts a Python interpreter, possibly the project's own, which `no_scripts` forbids.
-    Ok(!options.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) && gpus::all().len() >= ranks)
+    // Looking for a GPU starts a Python interpreter, possibly the project's own, which `Trust::Nothing` forbids.
+    Ok(options.trust != Trust::Nothing
+        && requested_device(None)? != Some(DeviceType::Cpu)
+        && gpus::all().len() >= ranks)
 }

@@ -3,9 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_base::files;
-use rlhf_check::Scripts;
 use rlhf_hub as hub;
-use rlhf_hub::progress::Observer;
 use rlhf_lang::compile::Request;
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Graph;
@@ -19,7 +17,7 @@ use rlhf_plan::shape::ModelShape;
 use super::data_profile::DataProfile;
 use super::devices::Devices;
 use super::verdict::{Constraint, Goal, Planner};
-use super::{fingerprint, workload};
+use super::{PlanOptions, fingerprint, workload};
 use crate::error::has_errors;
 use crate::{Error, Program, Result};
 
@@ -67,21 +65,21 @@ pub type PlacementChoice = (Option<Placement>, Vec<Diagnostic>);
 
 /// Chooses a placement on this machine's CPU: by a search for `--plan auto`, else as [`given`] does.
 pub fn choose(
-    options: &PlacementOptions,
+    options: &PlanOptions,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
-    observer: &dyn Observer,
 ) -> Result<PlacementChoice> {
-    if !options.is_auto() {
-        return given(options, None, program, graph, sources);
+    let PlanOptions { placement: requested, observer, .. } = options;
+    if !requested.is_auto() {
+        return given(requested, None, program, graph, sources);
     }
     graph.place = None;
 
-    let devices = Devices::read("local", options.ranks)?;
+    let devices = Devices::read("local", requested.ranks)?;
     let (shapes, _) =
         workload::models(graph, &program.folder, observer).map_err(|error| error.with_sources(sources))?;
-    let data = &DataProfile::of(graph, &program.folder, None, Scripts::Run);
+    let data = &DataProfile::with_options(graph, program, options)?;
     let goal = Goal::Fastest { seed: 0 };
     let planner = Planner { graph, shapes: &shapes, data, program: None, iterations: None, goal };
     Ok((Some(planner.best(&devices, &Constraint::Free(vec![])).placement), vec![]))

@@ -24,7 +24,7 @@ pub struct Review<'a> {
     pub folder: &'a Path,
     /// The source of `graph`, to try other settings on.
     pub program: Option<&'a Program>,
-    pub scripts: Scripts,
+    pub scripts: &'a Scripts,
     pub observer: &'a dyn Observer,
 }
 

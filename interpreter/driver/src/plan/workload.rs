@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use rlhf_check::Scripts;
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_hub::progress::Observer;
@@ -65,11 +64,6 @@ pub fn models(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<(
         Ok(stand_in)
     });
     pairs.map(|pairs| pairs.into_iter().unzip())
-}
-
-/// Converts the option `no_scripts`.
-pub fn scripts(no_scripts: bool) -> Scripts {
-    if no_scripts { Scripts::LeaveOut } else { Scripts::Run }
 }
 
 /// Reports M119 if the given or mean lengths exceed a model's context.

@@ -352,7 +352,7 @@ impl Placing<'_> {
     fn measure_data(&self, scripts: Scripts) -> Result<DataProfile> {
         let Validated { graph, program, .. } = self.run;
         let device = cluster(self.request, self.run)?.device;
-        let data = DataProfile::of(graph, &program.folder, None, scripts);
+        let data = DataProfile::of(graph, &program.folder, None, &scripts);
         Ok(data.for_device(&device, graph, &program.folder, self.observer))
     }
 

@@ -23,7 +23,7 @@ use crate::error::{as_warning, has_errors};
 use crate::plan::allocation::Allocation;
 use crate::plan::{placement, workload};
 use crate::run_dir::create;
-use crate::{Error, Result, examples};
+use crate::{Error, Result, Trust, examples};
 
 /// The way in which a job reaches its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +149,7 @@ fn unchecked_dataset(data: &Data, folder: &Path) -> Option<Diagnostic> {
 /// Refuses a wrong `Example:`, and returns the findings of the rewards' trial on the first rows.
 fn run_code(run: &Validated, options: &RunOptions) -> Result<Vec<Diagnostic>> {
     if run.earlier.is_none() {
-        let findings = examples::check(&run.program, &run.program.compile(), Scripts::Run).diagnostics;
+        let findings = examples::check(&run.program, &run.program.compile(), Trust::All).diagnostics;
         if has_errors(&findings) {
             return Err(Error::from(findings));
         }

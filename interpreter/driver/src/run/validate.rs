@@ -27,7 +27,7 @@ use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::lock::{self, DirectoryLock};
 use crate::run_dir::resume::{self, StoredRun};
-use crate::{Error, PlacementOptions, Program, Result, caller_terms, examples, shell, shipped_data};
+use crate::{Error, PlacementOptions, Program, Result, Trust, caller_terms, examples, shell, shipped_data};
 
 /// A program that can run.
 pub struct Validated {
@@ -333,7 +333,7 @@ fn check(
     let compiled = program.compile();
     let is_new = earlier.is_none() || matches!(request.origin, Origin::Branch(_));
     let begins_here = is_new && request.is_first();
-    let examples = if begins_here { examples::check(&program, &compiled, Scripts::Run) } else { Default::default() };
+    let examples = if begins_here { examples::check(&program, &compiled, Trust::All) } else { Default::default() };
     let mut sources = compiled.sources;
     let mut diagnostics = compiled.diagnostics;
     diagnostics.extend(examples.diagnostics);
@@ -347,6 +347,16 @@ fn check(
         graph.schedule = stored.map_or(graph.schedule, |job| job.graph.schedule);
         for (data, stored) in graph.data.iter_mut().zip(stored.iter().flat_map(|job| &job.graph.data)) {
             data.options.predates_identities = stored.options.predates_identities;
+        }
+        // A command stays in the folder in which the run began it, unless that has been moved.
+        for (reward, stored) in
+            graph.rewards.iter_mut().zip(stored.iter().filter(|_| !is_new).flat_map(|job| &job.graph.rewards))
+        {
+            let folder = &stored.options.command_folder;
+            if reward.name == stored.name && folder.as_ref().is_none_or(|folder| std::path::Path::new(folder).is_dir())
+            {
+                reward.options.command_folder.clone_from(folder);
+            }
         }
         if options.iterations == Some(0) && graph.evals.is_empty() {
             return Err(Error::usage(

@@ -27,7 +27,7 @@ use crate::run::{self, PendingRun};
 use crate::run_dir::inputs;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
-use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status};
+use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status, Trust};
 use devices::SweepDevices;
 use findings::Findings;
 use grid::Grid;
@@ -211,22 +211,30 @@ impl Sweep {
         Ok(())
     }
 
-    /// Checks every variant that has an incomplete run, which **runs the program's reward code**. Returns the distinct warnings.
-    pub fn check(&mut self) -> Result<(Vec<Diagnostic>, Sources)> {
+    /// Checks every variant that has an incomplete run, and runs the reward code that `trust` allows. Returns the distinct
+    /// warnings.
+    pub fn check(&mut self, trust: Trust) -> Result<(Vec<Diagnostic>, Sources)> {
         let runs = self.runs();
-        let mut session = Session::new(Scripts::Run);
+        let mut session = Session::new(Scripts::LeaveOut);
         let mut findings = Findings::default();
+        let mut notices = std::collections::BTreeSet::new();
         for (index, variant) in self.record.variants.iter().enumerate() {
             let is_incomplete = |run: &SweepRun| run.index == index && run.state != RunState::Complete;
             if !runs.iter().any(is_incomplete) {
                 continue;
             }
-            match run::preflight(&self.programs[index], &self.options, &mut session) {
+
+            let program = &self.programs[index];
+            let graph = program.compile().graph;
+            session.scripts = graph.as_ref().map_or(Scripts::LeaveOut, |graph| trust.scripts(program, graph));
+            notices.extend(graph.and_then(|graph| trust.notice(program, &graph)));
+            match run::preflight(program, &self.options, &mut session) {
                 Ok((warnings, sources)) => findings.add(&variant.name, warnings, &sources),
                 Err(error) => findings.add_error(&variant.name, error),
             }
         }
 
+        notices.iter().for_each(|notice| crate::Observer::message(&self.options.observer, notice));
         self.findings = findings;
         self.findings.conclude(self.programs.len())
     }

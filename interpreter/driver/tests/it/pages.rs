@@ -1,6 +1,6 @@
 //! The examples on the pages of diagnostics that need files: data, tokenizers, checkpoints.
 
-use rlhf_driver::{CheckOptions, Program};
+use rlhf_driver::{CheckOptions, Program, Trust};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::lint::{RULES, Rule};
 use rlhf_lang::source::Sources;
@@ -12,7 +12,8 @@ const OTHER_CODES: [&str; 11] =
 
 fn check(folder: &Folder, program: &str) -> (Sources, Vec<Diagnostic>) {
     let program = Program::from_text("p.rlhf", program, folder.path());
-    let report = rlhf_driver::check(&program, &CheckOptions::default()).expect("valid options");
+    let report = rlhf_driver::check(&program, &CheckOptions { trust: Trust::All, ..CheckOptions::default() })
+        .expect("valid options");
     let mut diagnostics = report.diagnostics;
     // Whether a comment has an effect is only known with the data.
     diagnostics.retain(|diagnostic| diagnostic.code != "L008");

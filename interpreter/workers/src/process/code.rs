@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::Result;
 use rlhf_base::files::{elsewhere, find};
+use rlhf_base::{Result, disk};
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use rlhf_graph::{PythonOptions, Reward, RewardSource};
@@ -63,6 +63,25 @@ impl UserCode {
                 files.iter().find_map(|file| folder.join(file).canonicalize().ok())
             }
             UserCode::Shipped(_) => None,
+        }
+    }
+
+    /// Whether `function` is rlhf's own: the standard library defines it, or a file of the shipped programs in the cache or
+    /// in the checkout. A name that such a module only imports is not, since `os.system` would run anything.
+    pub fn ships(&self, function: &str) -> bool {
+        let defines = |source: &str| {
+            [format!("\ndef {function}("), format!("\nclass {function}:")].iter().any(|head| source.contains(head))
+        };
+        match self {
+            UserCode::Shipped(source) => defines(source),
+            UserCode::File(path) => {
+                let checkout = disk::path_from_env("RLHF_ROOT").map(|root| root.join("algorithms"));
+                let mut folders =
+                    disk::cache("shipped").into_iter().chain(checkout).flat_map(|folder| folder.canonicalize());
+                folders.any(|folder| path.starts_with(folder))
+                    && std::fs::read_to_string(path).is_ok_and(|source| defines(&source))
+            }
+            UserCode::Module => false,
         }
     }
 

@@ -21,7 +21,7 @@ use rlhf_graph::{Graph, Reward, RewardSource};
 
 use crate::lock;
 use crate::process::UserCode;
-pub use script::Script;
+pub use script::{Script, isolate};
 
 const MISSING: Script = Script(include_str!("missing.py"));
 

@@ -3,7 +3,9 @@
 //! Unlike an argument, that keeps them out of every list of processes. Unlike a file, it needs no writable folder that
 //! the child can see, and nothing can be shared by accident, replaced or cleaned away.
 
+use std::env;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::Command;
 
 /// The source of a script that runs as `__main__`.
@@ -24,6 +26,15 @@ impl Script<'_> {
         let source = self.0.to_owned();
         // The script may exceed the pipe's buffer.
         std::thread::Builder::new().spawn(move || writer.write_all(source.as_bytes()))?;
-        Ok(command.args(self.arguments()).stdin(reader))
+        Ok(isolate(command).args(self.arguments()).stdin(reader))
     }
+}
+
+/// Keeps a Python that runs only rlhf's own code from importing any of the working directory, where a `sitecustomize.py`
+/// would run before the script. An empty entry of `PYTHONPATH` names that folder too, and the Python package adds it there.
+pub fn isolate(command: &mut Command) -> &mut Command {
+    let resolved = |path: &Path| Path::new(".").join(path).canonicalize().ok();
+    let listed = env::var_os("PYTHONPATH").unwrap_or_default();
+    let others = env::split_paths(&listed).filter(|entry| resolved(entry) != resolved(Path::new(".")));
+    command.env("PYTHONPATH", env::join_paths(others).unwrap_or_default()).env("PYTHONSAFEPATH", "1")
 }

@@ -145,6 +145,7 @@ impl RewardWorkers {
                 let target = worker::Target {
                     python: python.clone(),
                     code: code.target(base, (file, function), Some(reward)),
+                    is_shipped: code.ships(function),
                     function: (file.clone(), function.clone(), *span),
                     reward: reward.clone(),
                     log: Log::open(python.log.as_deref()),

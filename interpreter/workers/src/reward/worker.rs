@@ -40,6 +40,8 @@ pub(crate) struct Target {
     pub reward: Reward,
     /// The log for the user's output.
     pub log: Log,
+    /// Whether the function is rlhf's own.
+    pub is_shipped: bool,
 }
 
 /// The way a function is called.
@@ -129,6 +131,9 @@ impl Worker {
         code["shares_gpu"] = gpu::is_shared().into();
 
         let mut command = Command::new(python);
+        if target.is_shipped {
+            crate::python::isolate(&mut command);
+        }
         let package = EntryPoint::RewardWorker.prepare(command.arg("-u"));
         command.arg(std::process::id().to_string()).args([&code.to_string(), reward.result.name()]).args(&params);
         let started = GuardedProcess::connect(command, &reward.secrets, target.log.clone());

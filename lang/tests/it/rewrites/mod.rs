@@ -180,14 +180,9 @@ fn difference(before: &Compiled, after: &Compiled) -> Option<String> {
         .then(|| format!("codes: {old:?} became {new:?}\nbefore:\n{}after:\n{}", messages(before), messages(after)))
 }
 
-/// The codes, but for the two whose subject is the text: a literal in a `train` block, and the name of an argument.
+/// The codes, but for the one whose subject is the text: the name of an argument.
 fn codes(compiled: &Compiled) -> BTreeSet<&str> {
-    compiled
-        .diagnostics
-        .iter()
-        .map(|diagnostic| &*diagnostic.code)
-        .filter(|code| !["L010", "L016"].contains(code))
-        .collect()
+    compiled.diagnostics.iter().map(|diagnostic| &*diagnostic.code).filter(|code| *code != "L016").collect()
 }
 
 /// The shipped programs and those of `tests/methods`. Each also comes without its metric `reward`, so that the compiler

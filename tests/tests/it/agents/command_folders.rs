@@ -35,15 +35,11 @@ fn command_folder_is_that_of_the_task_for_a_shipped_program() {
 }
 
 #[test]
-fn command_folder_is_that_of_an_own_program_if_it_has_the_files() {
+fn command_folder_is_that_of_the_task_though_the_program_has_such_files() {
     let program = std::fs::read_to_string(root().join("algorithms/grpo.rlhf")).expect("grpo is shipped");
-    for (has_files, reward) in [(false, 11.0), (true, 22.0)] {
-        let scene = Scene::with(&[("my task/task.rlhf", TASK), ("own/mine.rlhf", &program)]);
-        write_scripts(&scene, "my task", 1);
-        if has_files {
-            write_scripts(&scene, "own", 2);
-        }
-        scene.train(&arguments("own/mine.rlhf"));
-        assert_eq!(curve(&scene, "reward"), [reward]);
-    }
+    let scene = Scene::with(&[("my task/task.rlhf", TASK), ("own/mine.rlhf", &program)]);
+    write_scripts(&scene, "my task", 1);
+    write_scripts(&scene, "own", 2);
+    scene.train(&arguments("own/mine.rlhf"));
+    assert_eq!(curve(&scene, "reward"), [11.0]);
 }

@@ -117,7 +117,7 @@ fn check_reads_a_class_without_running_it() {
     ] {
         let methods: String = methods.iter().map(|method| format!("  def {method}: pass\n")).collect();
         scene.write("games.py", &format!("open('ran', 'w')\nclass Game:\n{methods}"));
-        let ran = scene.rlhf(&["check", "talk.rlhf"]);
+        let ran = scene.rlhf(&["check", "talk.rlhf", "--scripts"]);
         let output = ran.out + &ran.err;
         assert!(output.contains(message) && (ran.code == 0) == message.is_empty(), "{output}");
     }
@@ -128,7 +128,7 @@ fn check_reads_a_class_without_running_it() {
             "games.py",
             &format!("class Game:\n  def reset(self): pass\n  def step(self, text): return {values}\n"),
         );
-        let ran = scene.rlhf(&["check", "talk.rlhf"]);
+        let ran = scene.rlhf(&["check", "talk.rlhf", "--scripts"]);
         assert!((ran.out + &ran.err).contains(message), "{message}");
     }
 

@@ -92,13 +92,13 @@ fn warnings_are_stored_and_shown_escaped_at_the_top_of_reports() {
 #[test]
 fn slow_check_reports_untried_rewards_and_waits_for_slow_imports() {
     let scene = scene("pass");
-    assert_says(&scene.rlhf(&words("check p.rlhf")), 0, "`own` was not tried, since it gets no column");
+    assert_says(&scene.rlhf(&words("check p.rlhf --scripts")), 0, "`own` was not tried, since it gets no column");
 
     let with_answers = PROGRAM.replace(": text", ": text, answer: text").replace("roll.text", "roll.text, answer");
     scene.write("p.rlhf", &with_answers);
     scene.write("score.py", "import time\ntime.sleep(11)\nimport absent\ndef score(t, answer): return 1\n");
-    assert_says(&scene.rlhf(&words("check p.rlhf")), 1, "No module named 'absent'");
+    assert_says(&scene.rlhf(&words("check p.rlhf --scripts")), 1, "No module named 'absent'");
 
     scene.write("score.py", "import time\ndef score(t, answer): time.sleep(99)\n");
-    assert_says(&scene.rlhf(&words("check p.rlhf")), 0, "`own` was not tried: a call took longer");
+    assert_says(&scene.rlhf(&words("check p.rlhf --scripts")), 0, "`own` was not tried: a call took longer");
 }
