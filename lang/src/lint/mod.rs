@@ -272,7 +272,6 @@ rules! {
     ThoughtScored r415_thought_scored: Outside,
     ConstantReward r416_constant_reward: Outside,
     HiddenVariable r417_hidden_variable: Outside,
-    StrippedToken r418_stripped_token: Outside,
     UnusedCheckpointPart r420_unused_checkpoint_part: Outside,
     UntrainedEndToken r421_untrained_end_token: Outside,
     OtherRoleTrained r422_other_role_trained: Outside,

@@ -65,22 +65,17 @@ fn ignored_dropout_is_reported() {
 }
 
 #[test]
-fn stripped_special_token_is_reported() {
+fn special_tag_reaches_the_reward_and_stops_sampling() {
     let scene = Scene::with(&[
-        ("rows.jsonl", r#"{"prompt": "q", "completion": "<answer>4"}"#),
-        ("tag.py", "def score(response):\n    return float('<answer>' in response)\n"),
+        ("rows.jsonl", r#"{"prompt": "q", "completion": "4<answer>5"}"#),
+        ("tag.py", "def score(response, final_response):\n    return response == final_response == '4<answer>'\n"),
     ]);
     scene.write("model/tokenizer.json", &scene.read("model/tokenizer.json").replace("<|im_start|>", "<answer>"));
     edit(&scene, "model/tokenizer_config.json", |config| config["bos_token"] = Value::Null);
+    scene.write("model/chat_template.jinja", "{% for m in messages %}{{ m.content + eos_token }}{% endfor %}");
     train(&scene, "sft base=./model demos=rows.jsonl form=plain batch=1 limit=8 steps=40 lr=2e-2 --out=sft");
 
-    for is_special in [true, false] {
-        edit(&scene, "sft/policy/tokenizer.json", |file| file["added_tokens"][0]["special"] = json!(is_special));
-        let run = format!("run-{is_special}");
-        let grpo = "grpo base=sft/policy prompts=rows.jsonl score=tag.py:score form=plain batch=1 limit=8";
-        let output = train(&scene, &format!("{grpo} temperature=0.1 --out={run}"));
-
-        assert_eq!(output.contains("R418"), is_special, "{output}");
-        assert_eq!(scene.metrics(&run, "step")[0]["metrics"]["reward"], f64::from(!is_special));
-    }
+    let grpo = "grpo base=sft/policy prompts=rows.jsonl score=tag.py:score form=plain batch=1 limit=8";
+    train(&scene, &format!("{grpo} temperature=0.1 stop=<answer> --out=run"));
+    assert_eq!(scene.metrics("run", "step")[0]["metrics"]["reward"], 1.0);
 }

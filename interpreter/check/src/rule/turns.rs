@@ -113,7 +113,7 @@ fn unmarked_thoughts(encoder: &Encoder) -> Option<Finding> {
                 Finding::warning(Code::UnmarkedThought, place, message, help)
             })
         }
-        ThoughtMarks::Hidden if needs.text => {
+        ThoughtMarks::Channels if needs.text => {
             let message =
                 format!("`{name}.text` has the thought and the answer of `{model}` without a mark between them");
             Some(Finding::warning(Code::UnmarkedThought, place, message, format!("score `{name}.answer`")))

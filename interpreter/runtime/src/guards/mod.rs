@@ -2,7 +2,7 @@
 //!
 //! Warnings about a loss (R422 to R424) evaluate expressions on the whole batch before their node runs, so their verdict does not
 //! depend on minibatches or layouts. The graph decides which of them exist, and most programs have none.
-//! Warnings about responses and rewards (R414, R415, R418) read each finished iteration. Whether the run as a whole makes
+//! Warnings about responses and rewards (R414, R415) read each finished iteration. Whether the run as a whole makes
 //! progress is judged from its logs, by `ProgressGuard` of `rlhf-reports`.
 
 mod dependence;
@@ -10,7 +10,6 @@ mod foreign_tokens;
 mod reach;
 mod scored_thoughts;
 mod skipped_responses;
-mod stripped_tokens;
 mod truncation;
 
 use rlhf_graph::NodeId;
@@ -60,7 +59,6 @@ impl<'a> Guards<'a> {
         self.truncation.record(setup, frame)?;
         if setup.job.only_rank.is_none() {
             scored_thoughts::check(setup, rewards, frame)?;
-            stripped_tokens::check(setup, rewards, frame);
         }
         Ok(())
     }

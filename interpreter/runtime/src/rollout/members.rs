@@ -171,21 +171,14 @@ impl TextRule {
     pub fn for_rewards(&self, response: &Response) -> ResponseTexts {
         ResponseTexts {
             final_response: self.member(Member::Answer, response).to_string(),
-            full_response: self.tokenizer.opened_thought(response.last_prompt()) + &self.tagged_turn(response),
+            full_response: self.tokenizer.opened_thought(response.last_prompt()) + &self.text(response),
         }
     }
 
     /// [`TextRule::for_rewards`] of the whole turn that a response continues, if its thought begins in the prompt.
     pub fn for_continued(&self, response: &Response) -> Option<ResponseTexts> {
-        let full_response = self.tokenizer.continued_thought(response.last_prompt())? + &self.tagged_turn(response);
+        let full_response = self.tokenizer.continued_thought(response.last_prompt())? + &self.text(response);
         Some(ResponseTexts { final_response: rlhf_text::answer_of(&full_response).into(), full_response })
-    }
-
-    /// The last turn of a response, with the special tokens that mark a thought.
-    fn tagged_turn(&self, response: &Response) -> String {
-        let turn = self.tokenizer.decode_with_tags(response.last_turn());
-        let stop = &response.text(&self.tokenizer)[self.text(response).len()..];
-        turn.strip_suffix(stop).unwrap_or(&turn).into()
     }
 
     /// `.text` of a response.

@@ -175,8 +175,8 @@ impl<'a> Renderer<'a> {
         if Turn::of_prompt(&prompt.messages) == Turn::Continued {
             return Message::new("assistant", self.continuation(response, written));
         }
-        // Decoding removes such marks, and would join the thought to the answer.
-        if written.is_none() && self.thought_marks == ThoughtMarks::Hidden {
+        // The reader's template marks a thought in its own way.
+        if written.is_none() && matches!(self.thought_marks, ThoughtMarks::SpecialTokens | ThoughtMarks::Channels) {
             return response.split(self.writer).message(Thoughts::Separate);
         }
         Message::new("assistant", self.text(response, written))

@@ -44,6 +44,11 @@ impl ChannelTokens {
         tokenizer.template().is_none_or(|template| template.contains(CHANNEL)).then_some(tokens)
     }
 
+    /// The tokens that delimit a message and its header.
+    pub(crate) fn delimiters(self) -> [u32; 4] {
+        [self.start, self.channel, self.message, self.end]
+    }
+
     /// Splits the `turn` that follows `prompt`. Calls are read if there are `tools`. `None` for plain text outside the format.
     pub(super) fn split(
         self,

@@ -16,7 +16,7 @@ use thoughts::{TAG, TurnEnd, TurnStart};
 /// Maximum length of the role's name that stands between a header's special tokens and the turn.
 const MAX_ROLE_BYTES: usize = 12;
 
-/// The parts of a sampled turn, without special tokens.
+/// The parts of a sampled turn, without its end token.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SplitTurn {
     /// The reasoning, without its tags and outer white space.
@@ -38,10 +38,12 @@ pub struct Tools<'a> {
 /// The way in which a model's thoughts are marked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThoughtMarks {
-    /// By tags that the decoded text has, if there are thoughts at all.
-    Visible,
-    /// By special tokens, which decoding removes.
-    Hidden,
+    /// By tags that are ordinary text, if there are thoughts at all.
+    Text,
+    /// By tags that are special tokens. Code written for an inference server never sees those.
+    SpecialTokens,
+    /// By the headers of harmony's messages, which decoding removes.
+    Channels,
     /// The template renders thoughts in a form that is not recognised.
     Unknown,
 }
@@ -81,14 +83,13 @@ impl Tokenizer {
             before_calls = are_well_formed(&calls).then(|| before.to_string());
         }
 
-        let has_special = before_calls.is_none() && body.iter().any(|id| self.is_special(*id));
-        let text = before_calls.unwrap_or_else(|| self.decode_with_tags(body));
+        let text = before_calls.unwrap_or_else(|| self.decode(body));
         let (thought, answer) = thoughts::split(&text, start, end);
         SplitTurn {
             thought: thoughts::without_tags(thought).trim().into(),
             answer: answer.into(),
             calls,
-            inline: Some(if has_special { self.decode(turn) } else { text }),
+            inline: Some(text),
         }
     }
 
@@ -100,7 +101,7 @@ impl Tokenizer {
     /// The end of `prompt` from the tag that opens the next turn's thought; empty if it opens none.
     pub fn opened_thought(&self, prompt: &[u32]) -> String {
         let TurnStart::InThought([tag, _]) = self.turn_start(prompt) else { return String::new() };
-        let text = self.decode_with_tags(prompt);
+        let text = self.decode(prompt);
         text.rfind(tag).map_or(tag, |at| &text[at..]).into()
     }
 
@@ -108,7 +109,7 @@ impl Tokenizer {
     pub fn continued_thought(&self, prompt: &[u32]) -> Option<String> {
         let after_header = || {
             let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id))?;
-            let text = self.decode_with_tags(&prompt[header + 1..]);
+            let text = self.decode(&prompt[header + 1..]);
             let tag = TAG.find(&text).filter(|tag| thoughts::opens(tag.as_str()))?;
             let (role, turn) = text.split_at(tag.start());
 
@@ -130,14 +131,16 @@ impl Tokenizer {
             let [prompt, turn] = [turn.prompt, turn.text].map(|text| self.encode(&text, false).ok());
             Some(self.split(&prompt?, &turn?, None).answer.contains(THOUGHT))
         };
-        let is_hidden = |tag: regex::Match| self.id_of(tag.as_str()).is_some_and(|id| self.is_special(id));
+        let is_special = |tag: regex::Match| self.id_of(tag.as_str()).is_some_and(|id| self.is_special(id));
 
         if is_in_answer() == Some(true) {
             ThoughtMarks::Unknown
-        } else if self.channels.is_some() || TAG.find_iter(self.template().unwrap_or_default()).any(is_hidden) {
-            ThoughtMarks::Hidden
+        } else if self.channels.is_some() {
+            ThoughtMarks::Channels
+        } else if TAG.find_iter(self.template().unwrap_or_default()).any(is_special) {
+            ThoughtMarks::SpecialTokens
         } else {
-            ThoughtMarks::Visible
+            ThoughtMarks::Text
         }
     }
 
@@ -156,12 +159,6 @@ impl Tokenizer {
             thoughts::opens(tag.as_str()) && (begins_turn || suffix[tag.end()..].trim().is_empty())
         });
         opening_tag.and_then(|tag| thoughts::pair_of(tag.as_str())).map_or(TurnStart::InAnswer, TurnStart::InThought)
-    }
-
-    /// The text of token ids, with those special tokens that mark a thought.
-    pub fn decode_with_tags(&self, ids: &[u32]) -> String {
-        let is_kept = |id: &u32| !self.is_special(*id) || self.text_of(*id).is_some_and(|text| begins_tag(&text));
-        self.decode_all(&Vec::from_iter(ids.iter().copied().filter(is_kept)))
     }
 }
 

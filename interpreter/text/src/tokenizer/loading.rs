@@ -24,7 +24,7 @@ pub(super) struct TokenizerFiles {
 }
 
 /// The standard special tokens; others are model-specific.
-const STANDARD_TOKENS: [&str; 7] =
+pub(super) const STANDARD_TOKENS: [&str; 7] =
     ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
 
 pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {

@@ -3,6 +3,7 @@
 mod dropped_fields;
 pub(crate) mod eos;
 mod example;
+mod framing;
 mod guard;
 mod images;
 mod length;
@@ -30,7 +31,7 @@ use crate::tool_calls::gemma::ResultTokens;
 use crate::{Conversation, Message};
 use eos::TurnFormat;
 use example::TextStart;
-use loading::TokenizerFiles;
+use loading::{STANDARD_TOKENS, TokenizerFiles};
 use template::{Rendered, Template};
 
 pub use eos::EndToken;
@@ -56,6 +57,8 @@ pub struct Tokenizer {
     listed: Vec<u32>,
     bos: Option<u32>,
     pad: Option<u32>,
+    /// The special tokens that [`Tokenizer::decode`] removes.
+    framing: HashSet<u32>,
     template: Option<Template>,
     text_start: TextStart,
     end_of_text: Option<EndToken>,
@@ -117,6 +120,7 @@ impl Tokenizer {
 
         let special_id = |key: &str| backend.token_to_id(special.get(key)?.as_str()?);
         let eos_token = special_id("eos_token");
+        let named = STANDARD_TOKENS.map(special_id);
         let end = eos_token.or(listed.first().copied()).and_then(|id| {
             let text = backend.id_to_token(id)?;
             Some(EndToken { text, id })
@@ -124,6 +128,7 @@ impl Tokenizer {
         let mut tokenizer = Tokenizer {
             bos: special_id("bos_token"),
             pad: special_id("pad_token"),
+            framing: HashSet::new(),
             text_start: TextStart::of(&backend),
             backend,
             eos: vec![],
@@ -151,6 +156,7 @@ impl Tokenizer {
         let call_end = call_end.or(tokenizer.result_tokens.map(|tokens| tokens.open));
         let mut seen = HashSet::new();
         tokenizer.eos = stops.into_iter().chain(turn_end).chain(call_end).filter(|id| seen.insert(*id)).collect();
+        tokenizer.framing = tokenizer.framing_tokens(named.into_iter().flatten());
         Ok(tokenizer)
     }
 
@@ -176,18 +182,18 @@ impl Tokenizer {
         Ok(encoding.get_ids().to_vec())
     }
 
-    /// The text of token ids, without special tokens.
+    /// The text of token ids, without the special tokens that begin, end or pad a text, or that mark a role.
     pub fn decode(&self, ids: &[u32]) -> String {
         DECODED.fetch_add(ids.len() as u64, Ordering::Relaxed);
-        self.backend.decode(ids, true).unwrap_or_else(|_| {
+        self.decode_all(&Vec::from_iter(ids.iter().copied().filter(|id| !self.framing.contains(id))))
+    }
+
+    /// The text of token ids, including all special tokens.
+    pub fn decode_all(&self, ids: &[u32]) -> String {
+        self.backend.decode(ids, false).unwrap_or_else(|_| {
             // Falls back to the raw tokens if the decoder rejects the sequence.
             ids.iter().filter_map(|id| self.backend.id_to_token(*id)).collect()
         })
-    }
-
-    /// The text of token ids, including special tokens.
-    pub fn decode_all(&self, ids: &[u32]) -> String {
-        self.backend.decode(ids, false).unwrap_or_else(|_| self.decode(ids))
     }
 
     /// The id of `bos_token`.

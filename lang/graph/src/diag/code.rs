@@ -222,7 +222,6 @@ codes! {
     R415 ThoughtScored,
     R416 ConstantReward,
     R417 HiddenVariable,
-    R418 StrippedToken,
     R420 UnusedCheckpointPart,
     R421 UntrainedEndToken,
     R422 OtherRoleTrained,

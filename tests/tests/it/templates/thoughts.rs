@@ -87,6 +87,28 @@ fn split_separates_thought_from_answer() {
 }
 
 #[test]
+fn decode_removes_only_the_tokens_that_frame_a_message() {
+    let scene = Scene::new();
+    scene.write("text/tokenizer.json", &scene.read("model/tokenizer.json"));
+    let own = |name: &str| std::fs::read_to_string(own_templates().join(format!("own-{name}.jinja"))).unwrap();
+    let instructed = "{% for m in messages %}[INST] {{ m.content }} Answer in <answer> tags.\n[/INST]{% endfor %}";
+
+    for (template, removed, kept) in [
+        (own("gemma"), "<|turn> <turn|> <pad>", "<|channel> <channel|> <|tool_call> <tool_call|>"),
+        (own("deepseek"), "<｜User｜> <｜Assistant｜> <｜end▁of▁sentence｜>", "<｜tool▁calls▁begin｜> <｜tool▁sep｜>"),
+        (own("channels"), "<|start|> <|channel|> <|message|> <|end|> <|call|>", "<answer>"),
+        (own("listed"), "<|im_start|> <|im_end|>", "[TOOL_CALLS] [THINK] <think> <|python_tag|>"),
+        (instructed.into(), "[INST] [/INST]", "<answer>"),
+    ] {
+        let special = Vec::from_iter(removed.split(' ').chain(kept.split(' ')));
+        let config = json!({ "pad_token": "<pad>", "additional_special_tokens": special, "chat_template": template });
+        scene.write("text/tokenizer_config.json", &config.to_string());
+        let tokens = Tokenizer::load(&scene.path("text")).unwrap();
+        assert_eq!(tokens.decode(&tokens.encode(&special.concat(), false).unwrap()), kept.replace(' ', ""));
+    }
+}
+
+#[test]
 fn std_maths_and_the_report_tell_a_thought_from_the_answer() {
     let program = r#"
 data rows = jsonl("sums.jsonl") { question: text }

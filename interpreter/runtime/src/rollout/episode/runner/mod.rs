@@ -174,8 +174,8 @@ impl<'a> EpisodeRunner<'a> {
         let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
         let thoughts = env.declared.options.thoughts.unwrap_or_else(|| match config.tokenizer.thought_marks() {
             _ if follows_trl => Thoughts::Separate,
-            ThoughtMarks::Hidden => Thoughts::Separate,
-            ThoughtMarks::Visible | ThoughtMarks::Unknown => Thoughts::Inline,
+            ThoughtMarks::SpecialTokens | ThoughtMarks::Channels => Thoughts::Separate,
+            ThoughtMarks::Text | ThoughtMarks::Unknown => Thoughts::Inline,
         });
         Ok(EpisodeRunner {
             sampled: config.slices.iter().map(|slice| slice.prefix.to_vec()).collect(),
