@@ -49,8 +49,8 @@ class HiddenValues(Scene):
             self.assertEqual(logged, {"most": 4, "most.max": 7, "least": 6, "least.min": 0, "usual.max": None})
 
             warnings = Path(run.dir, "diagnostics.jsonl").read_text()
-            self.assertEqual(warnings.count("R436"), 3)
-            self.assertRegex(warnings, "(?s)`most` reached 7.*`least` reached 0.*`inverse` was inf in 1 of the 2")
+            self.assertEqual(warnings.count("R436"), 1)
+            self.assertIn("`inverse` was inf in 1 of the 2", warnings)
 
     def test_count_of_a_differentiable_value_is_a_constant(self):
         def norms(loss, *flags):

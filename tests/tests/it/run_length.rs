@@ -98,7 +98,7 @@ fn flags_without_effect_are_named() {
 }
 
 #[test]
-fn truncation_warns_once_unless_the_length_is_fixed() {
+fn truncation_warns_once_unless_the_length_is_fixed_or_finishing_pays() {
     let output = train(&scene(&[]), "p.rlhf batch=4 steps=20");
     assert_eq!(output.matches("were truncated").count(), 1, "{output}");
     assert_says(&output, "limit=16");
@@ -108,6 +108,12 @@ fn truncation_warns_once_unless_the_length_is_fixed() {
         let output = train(&scene(&[edit]), "p.rlhf batch=4 steps=10");
         assert!(!output.contains("R414"), "{output}");
     }
+
+    let stops = ("question)[", r#"question, stop: ["a", "b", "c", "d", "e"])["#);
+    let scene = scene(&[stops, (r#"matches(roll.text, "[a-m]")"#, r#"matches(roll.text, "[a-e]")"#)]);
+    let output = train(&scene, "p.rlhf batch=4 steps=10 --out pays");
+    let truncated: f64 = metrics(&scene, "pays").iter().filter_map(|step| step["roll.truncated"].as_f64()).sum();
+    assert!(truncated > 7.0 && !output.contains("R414"), "{truncated}: {output}");
 }
 
 #[test]

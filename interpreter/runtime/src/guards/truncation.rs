@@ -1,4 +1,4 @@
-//! R414: the warning that most sampled responses are truncated.
+//! R414: the warning that most sampled responses are truncated, unless the model is learning to finish them.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -27,6 +27,10 @@ struct Window {
     iterations: usize,
     responses: usize,
     truncated: usize,
+    finished_rewards: Vec<f64>,
+    truncated_rewards: Vec<f64>,
+    /// The last iteration and the mean reward of the first window that was mostly truncated.
+    baseline: Option<(usize, f64)>,
 }
 
 impl TruncationCounts {
@@ -40,9 +44,10 @@ impl TruncationCounts {
 
             for &limit in BTreeSet::from_iter(&limits) {
                 if is_open_ended(graph, node, limit) && !has_shorter_demonstrations(graph, frame, id, limit) {
-                    let responses = rollout.infos.iter().zip(&limits).filter(|(_, own)| **own == limit);
+                    let responses = (0..rollout.infos.len()).filter(|r| limits.get(*r) == Some(&limit));
+                    let reward = |r: usize| frame.rewards.get(&id)?.get(r).copied().filter(|reward| !reward.is_nan());
                     let window = self.0.entry((id, limit)).or_default();
-                    window.add(responses.map(|(response, _)| response), limit);
+                    window.add(responses.map(|r| (&rollout.infos[r], reward(r))), limit);
                     window.review(setup, node, limit, frame.iteration);
                 }
             }
@@ -52,11 +57,16 @@ impl TruncationCounts {
 }
 
 impl Window {
-    fn add<'r>(&mut self, responses: impl Iterator<Item = &'r ResponseInfo>, limit: usize) {
+    fn add<'r>(&mut self, responses: impl Iterator<Item = (&'r ResponseInfo, Option<f64>)>, limit: usize) {
         self.iterations += 1;
-        for response in responses.filter(|response| response.tokens > response.given) {
+        for (response, reward) in responses.filter(|(response, _)| response.tokens > response.given) {
             self.responses += 1;
-            self.truncated += usize::from(response.is_truncated(limit));
+            if response.is_truncated(limit) {
+                self.truncated += 1;
+                self.truncated_rewards.extend(reward);
+            } else {
+                self.finished_rewards.extend(reward);
+            }
         }
     }
 
@@ -64,11 +74,22 @@ impl Window {
     fn review(&mut self, setup: &Setup, node: &Node, limit: usize, iteration: usize) {
         let is_full = self.iterations >= WINDOW_ITERATIONS || self.responses >= WINDOW_RESPONSES;
         if self.responses >= MIN_RESPONSES && (is_full || iteration == setup.last) {
-            let window = std::mem::take(self);
-            if window.is_mostly_truncated() && setup.job.only_rank.is_none() {
-                setup.warn_once_by(setup.program.reporter, window.warning(setup.graph, node, limit));
+            if self.is_mostly_truncated() && !self.is_learning_to_finish(iteration) && setup.job.only_rank.is_none() {
+                setup.warn_once_by(setup.program.reporter, self.warning(setup.graph, node, limit));
             }
+            *self = Window { baseline: self.baseline, ..Window::default() };
         }
+    }
+
+    /// Whether finished responses earn more than truncated ones, and the reward rises or has had no time to.
+    fn is_learning_to_finish(&mut self, iteration: usize) -> bool {
+        // The mean of no rewards is NaN, so that every comparison with it is false.
+        let mean = |rewards: &[f64]| rewards.iter().sum::<f64>() / rewards.len() as f64;
+        let reward = mean(&[&self.finished_rewards[..], &self.truncated_rewards].concat());
+        let (since, earlier_reward) = *self.baseline.get_or_insert((iteration, reward));
+
+        let may_rise = iteration < since + WINDOW_ITERATIONS || reward > earlier_reward;
+        may_rise && mean(&self.finished_rewards) > mean(&self.truncated_rewards)
     }
 
     /// Whether the truncated share is above one half by three standard errors.

@@ -1,9 +1,9 @@
-//! R436: what the mean over an iteration's updates hides of a metric that is logged inside `train`.
+//! What the mean over an iteration's updates hides of a metric that is logged inside `train`: its extreme, which is logged
+//! too, and values that are not finite (R436).
 
 use std::collections::BTreeSet;
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::display::number::metric as shown;
 use rlhf_graph::{Binary, Expr, ExprRef, Graph, Metric, Op, Reduce, Train, Unary};
 
 use super::step::Update;
@@ -69,32 +69,16 @@ impl Extreme {
     }
 }
 
-/// The warning about the block's metric at `index`, if its mean over the `updates` misleads.
-pub fn warning(graph: &Graph, train: &Train, index: usize, updates: &[Update], iteration: usize) -> Option<Fault> {
+/// The warning about the block's metric at `index`, if its mean leaves out some of the `updates`.
+pub fn warning(train: &Train, index: usize, updates: &[Update], iteration: usize) -> Option<Fault> {
     let metric = &train.metrics[index];
-    let name = &metric.name;
     let total = updates.len();
-    let (finite, others): (Vec<f64>, Vec<f64>) =
-        updates.iter().map(|update| update.metrics[index]).partition(|x| x.is_finite());
+    let left_out = Vec::from_iter(updates.iter().map(|update| update.metrics[index]).filter(|x| !x.is_finite()));
     // Without any finite value, the metric is logged as missing, which hides nothing.
-    finite.first()?;
+    let value = left_out.first().filter(|_| left_out.len() < total)?;
 
-    let (message, help) = if let Some(value) = others.first() {
-        (
-            format!("`{name}` was {value} in {} of the {total} updates of iteration {iteration}", others.len()),
-            "the logged value is the mean of the other updates; an `assert` in `train` stops at such a value"
-                .to_owned(),
-        )
-    } else {
-        let extreme = Extreme::of(graph, train, metric)?;
-        let mean = shown(finite.iter().sum::<f64>() / total as f64);
-        let reached = Some(shown(extreme.among(finite.into_iter()))).filter(|reached| *reached != mean)?;
-        (
-            format!(
-                "`{name}` reached {reached} in iteration {iteration}, but is logged as {mean}, its mean over {total} updates"
-            ),
-            format!("read `{}` in metrics.jsonl, which has the extreme of each iteration", extreme.name(metric)),
-        )
-    };
+    let message =
+        format!("`{}` was {value} in {} of the {total} updates of iteration {iteration}", metric.name, left_out.len());
+    let help = "the logged value is the mean of the other updates; an `assert` in `train` stops at such a value";
     Some(Fault::code(Code::AveragedMetric, message).help(help).at(metric.span))
 }

@@ -156,7 +156,7 @@ impl<'a> Trainer<'a> {
         }
         if local.model.groups.all.group_rank() == 0 {
             for (index, metric) in train.metrics.iter().enumerate() {
-                if let Some(warning) = averaged_metrics::warning(graph, train, index, &updates, frame.iteration) {
+                if let Some(warning) = averaged_metrics::warning(train, index, &updates, frame.iteration) {
                     self.setup.warn_once_on_rank(format!("averaged {}", metric.name), warning);
                 }
             }
