@@ -131,7 +131,8 @@ class Program:
             self.task = [*data, "fn score(roll: rollout) = (chars(roll.text) + chars(answer)) % 3"]
             if self.get("python_reward"):
                 self.task[-1] = (
-                    'reward score(response: text) -> float = python("user_code.py:partial_score", timeout: 100, workers: 1)'
+                    'reward score(response: text) -> float = python("user_code.py:partial_score", '
+                    "timeout: 100, workers: 1, unscored: true)"
                 )
             self.other_task = [data[0].replace("sums.jsonl", "others.jsonl"), data[1]]
             self.other_task.append("fn score(roll: rollout) = 0.5 * (chars(roll.text) % 4)")

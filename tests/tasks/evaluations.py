@@ -163,7 +163,8 @@ class Storage(Evaluated):
 
     def test_unscored_responses_are_left_out(self) -> None:
         write_rows("held.jsonl", [{"prompt": f"{row} is {row * row}"} for row in range(60)])
-        run = self.train("rlvr", *SMALL, "prompts=mine.csv", "held=held.jsonl", "score=reward.py:some", "steps=1")
+        score = ["score=reward.py:some", "score.unscored=true"]
+        run = self.train("rlvr", *SMALL, "prompts=mine.csv", "held=held.jsonl", *score, "steps=1")
         self.assertIn(None, [row["held_reward"] for row in run.eval_rows])
         self.assert_rows_add_up(run, ["held_reward"])
 

@@ -36,7 +36,7 @@ class Hybrid(Scene):
 
     def test_failed_groups_train_on_their_demonstrations_alone(self):
         rewards = ["never", "negative", "unscored"]
-        runs = [self.train(*HPT, f"score=reward.py:{reward}", out=reward) for reward in rewards]
+        runs = [self.train(*HPT, f"score=reward.py:{reward}", "score.unscored=true", out=reward) for reward in rewards]
 
         for run in runs:
             self.assertEqual([step["stuck"] for step in run.metrics], [1, 1])

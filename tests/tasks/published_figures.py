@@ -138,7 +138,8 @@ eval every 1 over held[H] {
         self.assertEqual(warned, ["bound", "fixed", "wilson", "power", "keyed", "summed"])
 
     def test_gain_agrees_with_the_means_if_samples_are_unscored(self):
-        words = ["score=reward.py:partial", "held=held.jsonl", "eval_samples=8", "--keep-best=held_reward.pass@4"]
+        words = ["score=reward.py:partial", "score.unscored=true", "held=held.jsonl", "eval_samples=8"]
+        words += ["--keep-best=held_reward.pass@4"]
         output = succeed("run", *TASK, *words, "--out=run", "--threads=1")
         before, after = [row["held_reward"] for row in rlhf.load_run("run").evals]
         self.assertAlmostEqual(float(re.search(r"change (\S+)", output)[1]), after - before, places=3)

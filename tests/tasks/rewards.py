@@ -33,6 +33,9 @@ def shifted(response):
 def never(response):
     return None
 
+def late(response, trainer_state):
+    return None if trainer_state.global_step == 1 else len(response)
+
 def fragile(completions, prompt, trainer_state, **kwargs):
     if trainer_state.global_step == 1 and vars(fragile).setdefault("bad", prompt[0]) in prompt:
         raise ValueError("cannot parse")
@@ -63,6 +66,7 @@ def agent():
 # The scores of `first` and half of `second`, by group.
 GROUPS = [[3.5, 2, -1, None], [None, 2, None, None], [None] * 4, [1, 2, 4, 8]]
 TASK = [*SMALL, "prompts=mine.csv", "steps=1"]
+UNSCORED = "score.unscored=true"
 
 
 class Rewards(Scene):
@@ -152,10 +156,15 @@ class EdgeCases(Rewards):
             program = program.replace(old, new)
         Path("mine.rlhf").write_text(program)
 
-    def test_otherwise_of_the_run_replaces_none(self):
-        [warning] = self.warnings("R403", "rlvr", *TASK, "score=reward.py:mixed")
-        self.assertIn("`score.otherwise=0` counts it as 0", warning)
+    def test_none_of_the_only_function_saves_and_stops_until_a_setting_explains_it(self):
+        words = [*SMALL, "prompts=mine.csv", "steps=2", "score=reward.py:late", "--threads=1", "--out=stopped"]
+        status, output = command("run", "rlvr", *words, "--json")
+        self.assertEqual(status, 1, output)
+        self.assertRegex(output, "R403.*`score.otherwise=0`.*`score.unscored=true`")
 
+        self.assertEqual(self.train("--from=stopped", UNSCORED).metrics[-1]["score/unscored"], 1)
+
+    def test_otherwise_of_the_run_replaces_none(self):
         metrics = self.train("rlvr", *TASK, "score=reward.py:never", "score.otherwise=-2").metrics[0]
         self.assertEqual((metrics["reward"], metrics["score/failed"]), (-2, 0))
 
@@ -167,14 +176,17 @@ class EdgeCases(Rewards):
                     "log reward:": f"next level = {value}\nlog level: level, reward:",
                 }
             )
-            status, output = command("run", "mine.rlhf", *TASK, "score=reward.py:never", "--threads=1", "--no-save")
+            status, output = command(
+                "run", "mine.rlhf", *TASK, "score=reward.py:never", UNSCORED, "--threads=1", "--no-save"
+            )
             self.assertEqual((status != 0, "R401" in output), (is_refused, is_refused), output)
 
     def test_division_by_an_unscored_value_has_a_finite_gradient(self):
         self.write_program(
             {"with_kl(loss, roll)": "with_kl(loss - mean(exp(logp(policy, roll) - roll.logp) / r), roll)"}
         )
-        self.assertGreater(self.train("mine.rlhf", *TASK, "score=reward.py:mixed").metrics[0]["policy.grad_norm"], 0)
+        run = self.train("mine.rlhf", *TASK, "score=reward.py:mixed", UNSCORED)
+        self.assertGreater(run.metrics[0]["policy.grad_norm"], 0)
 
     def test_explicit_argument_reaches_a_parameter_named_full_response(self):
         for columns in ("false", "true"):
@@ -184,7 +196,7 @@ class EdgeCases(Rewards):
             log = 'sizes = size("abc" + roll.text)\nlog added: mean(sizes - chars(roll.text)), reward:'
             self.write_program({"step over": f"{reward}\nstep over", "log reward:": log})
             self.assertEqual(
-                self.train("mine.rlhf", *TASK, "score=reward.py:mixed", out=columns).metrics[0]["added"], 3
+                self.train("mine.rlhf", *TASK, "score=reward.py:mixed", UNSCORED, out=columns).metrics[0]["added"], 3
             )
 
     def test_continuation_stays_in_the_thought_that_the_template_opened(self):
@@ -238,7 +250,8 @@ class EdgeCases(Rewards):
 
 class EveryAlgorithmUnscored(Rewards):
     def gradient_norms(self, name, reward, *words):
-        run = self.train(name, *TASK, "lr=0", f"score=reward.py:{reward}", *words, out=f"{name}-{reward}-{len(words)}")
+        score = [f"score=reward.py:{reward}", UNSCORED]
+        run = self.train(name, *TASK, "lr=0", *score, *words, out=f"{name}-{reward}-{len(words)}")
         self.assertNotIn("R401", [diagnostic["code"] for diagnostic in run.diagnostics])
         return [norm or 0 for metric, norm in run.metrics[0].items() if metric.endswith(".grad_norm")]
 

@@ -81,6 +81,29 @@ def of_messages(completions, prompts, **kwargs):
 def with_itself(final_response, response):
     return final_response == response
 
+def lacks_return(response, colour):
+    if response == colour:
+        return 1.0
+
+def lacks_return_without_answers(response):
+    if "red" in response:
+        return 1.0
+
+def integer(response, total):
+    return response == str(int(total))
+
+def boxed(response, answer):
+    return response.split("boxed{")[1] == f"{int(answer)}}}"
+
+def factory(scale=2):
+    return lambda completions, **kwargs: [scale] * len(completions)
+
+def wrapped(*args, **kwargs):
+    return factory(3)(*args, **kwargs)
+
+def of_texts(completions, prompts, **kwargs):
+    return [isinstance(text, str) and isinstance(prompt, str) for text, prompt in zip(completions, prompts)]
+
 def progress(response, colour, trainer_state):
     return trainer_state.global_step * len(colour)
 
@@ -299,11 +322,45 @@ class Arguments(Colours):
         run = self.train(*words, re.search(r"add `(score\.\S+)`", output)[1])
         self.assertEqual({sample["reward"] for sample in run.samples}, {1})
 
-    def test_column_that_the_response_hides_is_named(self):
-        self.assertEqual(self.findings("D331", "grpo", *TASK, "score=reward.py:with_itself"), [])
-        write_rows("rows.jsonl", [{"prompt": f"thing {row}", "response": "red"} for row in range(4)])
-        self.assertIn("prompts.gold=response", *self.findings("D331", "grpo", *TASK, "score=reward.py:with_itself"))
-        self.assertEqual(self.findings("D331", "grpo", *TASK, "score=reward.py:words"), [])
+    def test_factory_wrapper_and_function_of_texts_are_called_as_their_authors_meant(self):
+        write_rows("rows.jsonl", [{"messages": [{"role": "user", "content": f"thing {row}"}]} for row in range(4)])
+        scores = "score=reward.py:factory,reward.py:wrapped,reward.py:of_texts"
+        [metrics] = self.train("grpo", *TASK, "steps=1", scores, "factory.args={}", "of_texts.messages=false").metrics
+        self.assertEqual([metrics[f"score.{name}"] for name in ("factory", "wrapped", "of_texts")], [2, 3, 1])
+
+    def test_column_named_response_reaches_a_function_that_has_the_response(self):
+        write_rows("rows.jsonl", [{"prompt": f"thing {row}", "response": "a long answer"} for row in range(4)])
+        words = ["grpo", *TASK, "steps=1", "score=reward.py:with_itself"]
+        self.assertEqual(self.train(*words).metrics[0]["reward"], 0)
+
+        write_rows("held.jsonl", [{"prompt": "another thing"}])
+        self.assertIn("D301", command("check", *words, "held=held.jsonl")[1])
+
+    def test_check_finds_a_missing_return(self):
+        for function, settings, expected in [
+            ("lacks_return", [], 1),
+            ("lacks_return_without_answers", [], 1),
+            ("lacks_return", ["score.otherwise=0"], 0),
+            ("lacks_return", ["score.unscored=true"], 0),
+            ("lacks_return,reward.py:words", [], 0),
+        ]:
+            status, output = command("check", "grpo", *TASK, f"score=reward.py:{function}", *settings)
+            self.assertEqual((status, "R403" in output), (expected, bool(expected)), output)
+
+    def test_crash_on_a_correct_answer_is_refused_unless_it_only_lacks_the_format(self):
+        for name, answers in [("rows", ["7", "8", "9", "10"]), ("bad", ["7", "8", "9", "1,250"])]:
+            write_rows(f"{name}.jsonl", [{"prompt": "how many?", "answer": x, "total": x} for x in answers])
+
+        for words, expected in [
+            (["check", "prompts=rows.jsonl", "score=reward.py:boxed"], 0),
+            (["check", "prompts=bad.jsonl", "score=reward.py:boxed"], 1),
+            (["check", "prompts=bad.jsonl", "score=reward.py:integer"], 1),
+            (["check", "prompts=bad.jsonl", "score=reward.py:integer", "score.otherwise=worst"], 0),
+            (["run", "prompts=rows.jsonl", "held=bad.jsonl", "score=reward.py:integer"], 1),
+        ]:
+            status, output = command(words[0], "grpo", *SMALL, *words[1:])
+            self.assertEqual(status, expected, output)
+            self.assertEqual("ValueError" in output, any("bad" in word for word in words), output)
 
     def test_column_of_mixed_types_is_named_if_the_reward_takes_it(self):
         self.write_colours("thing", [*LABELS, 4])

@@ -28,6 +28,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rlhf_base::files;
 use rlhf_data::RowReview;
@@ -48,7 +49,7 @@ pub use prompts::{common_prefix_tokens, prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
 pub use row_lengths::{RowLengths, row_lengths};
-use rule::reward_trial::{Trial, TrialWorkers};
+use rule::reward_trial::{TIME_BEFORE_RUN, Trial, TrialWorkers};
 pub use taken_columns::reward_columns;
 use tokenizer_source::TokenizerSource;
 pub use tokenizer_source::read_template;
@@ -305,19 +306,22 @@ impl Session {
     ) -> Vec<Finding> {
         let user_python = python::of_user();
         let stamps = loader.stamps();
+        // The ranks import the rewards too, but report a failure only after loading their models. If that is quick, a
+        // trial that would only import a reward, or call it on a made-up response, is not worth its time.
+        let is_before_run = self.scripts == Scripts::BeforeRun;
+        let is_imported_soon = is_before_run && rule::checkpoint::load_quickly(graph, folder);
+        let spare_time = if is_before_run { TIME_BEFORE_RUN } else { Duration::ZERO };
         // This label is part of the cache key, so that a shorter trial never stands in for a more thorough one.
         let trial_kind = match extent {
             Extent::All => "gold of all",
-            _ if self.scripts == Scripts::BeforeRun => "gold",
+            _ if is_imported_soon => "more gold",
+            _ if is_before_run => "more gold and result",
             _ => "gold and result",
         };
 
         let mut findings = vec![];
         let python = || python::for_rewards(graph, folder);
         let workers = Vec::from_iter(graph.rewards.iter().map(|reward| TrialWorkers::new(reward, folder, &python)));
-        // The ranks import the rewards too, but report a failure only after loading their models. If that is quick, a
-        // trial that would only import a reward is not worth its time.
-        let is_imported_soon = self.scripts == Scripts::BeforeRun && rule::checkpoint::load_quickly(graph, folder);
 
         let mut conclusive = vec![];
         for scoring in &view.scorings {
@@ -338,10 +342,8 @@ impl Session {
             // An inconclusive trial is reported but not cached, so that the next check tries again.
             let mut uncached = vec![];
             findings.extend(self.cache.get_or_compute(&key, || {
-                let trial = rule::reward_trial::check(view, scoring, &workers[index], loader, extent);
-                // Before a run, the reward is not called on a made-up response: the run's first batch reveals a result
-                // of the wrong type anyway.
-                if self.scripts != Scripts::BeforeRun
+                let trial = rule::reward_trial::check(view, scoring, &workers[index], loader, extent, spare_time);
+                if !is_imported_soon
                     && let Some(wrong) =
                         rule::reward_trial::check_result(view, scoring, &workers[index], loader, &trial)
                 {

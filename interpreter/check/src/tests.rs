@@ -151,7 +151,7 @@ fn reward_trial_reports_failure_unless_scripts_are_disabled() {
 
     let (_, diagnostics) = folder.check(program);
     let d = diagnostics.iter().find(|d| d.code == "R403").expect("the reward divides by zero");
-    assert_eq!(d.level, Level::Warning);
+    assert_eq!(d.level, Level::Error);
     assert_eq!(
         d.message,
         "with `answer` as the response, `exact` failed on row 1: line 2, ZeroDivisionError: division by zero"
@@ -219,6 +219,7 @@ fn reward_trial_is_inconclusive_without_python() {
         &TrialWorkers::new(&graph.rewards[0], folder.path(), &|| "no-such-python".into()),
         &mut RowLoader::new(&mut data_cache, &files),
         Extent::Head,
+        std::time::Duration::ZERO,
     );
     assert!(matches!(&trial, Trial::Inconclusive(hint) if hint.code == "D323"), "{trial:?}");
 }

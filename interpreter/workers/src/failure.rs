@@ -67,6 +67,11 @@ impl Failure {
         Failure::new(Cause::Result, what)
     }
 
+    /// Whether the code itself has failed: it has raised an error or returned no score. A timeout or an outage may pass.
+    pub(crate) fn is_crash(&self) -> bool {
+        self.cause <= Cause::Call && (self.returned.is_some() || !self.trace.is_empty())
+    }
+
     /// Whether the call lacked GPU memory, so that a smaller batch may succeed.
     pub(crate) fn is_gpu_full(&self) -> bool {
         let mentions =

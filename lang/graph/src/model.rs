@@ -309,7 +309,7 @@ pub struct PythonOptions {
     /// Present for `agent(…)`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Agent>,
-    /// How the model's reasoning is passed. With `None`, it stays inline if its tags appear in the decoded text.
+    /// How the model's reasoning is passed. With `None`, it stays inline unless special tokens mark it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thoughts: Option<Thoughts>,
     /// The roles of an agent that are trained; empty leaves that to the run.
@@ -333,15 +333,18 @@ pub struct PythonOptions {
     /// Whether `otherwise` also replaces a result of none. True if the command line sets it for a `score`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces_none: bool,
+    /// True for `unscored: true`: a function of one response returns none on purpose, to leave the response unscored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unscored: bool,
     /// True for `otherwise: worst`: a failed call gets the worst score of its batch, if that is worse than 0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_as_worst: bool,
     /// The weight of the reward in a task's `score`, unless it is 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<f64>,
-    /// Whether `completions` and `prompts` are lists of messages even where the row's prompt is text.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub messages: bool,
+    /// Whether `completions` and `prompts` are lists of messages, or texts. With `None`, they follow the row's prompt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub messages: Option<bool>,
     /// Whether the reward is one of several in `score=`. A response that it leaves unscored then gets 0 from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_summand: bool,

@@ -1,4 +1,4 @@
-//! D331: a parameter of a reward that gets a column of mixed types, or the response in place of a column.
+//! D331: a parameter of a reward that gets a column of mixed types.
 
 use rlhf_data::Row;
 use rlhf_lang::diag::Code;
@@ -13,20 +13,12 @@ use crate::view::{RewardCall, View};
 
 /// Checks the arguments of a function that takes columns by name.
 pub fn check(view: &View, scoring: &RewardCall, workers: &TrialWorkers, loader: &mut RowLoader) -> Vec<Finding> {
-    let Some((started, first_data)) = workers.with_columns().zip(scoring.data.first()) else { return vec![] };
+    let Some(started) = workers.with_columns() else { return vec![] };
     let Ok(columns) = reward_columns::find(view, scoring, workers, loader) else { return vec![] };
     let reward = &started.reward().name;
     let subject = Subject::Reward(scoring.reward.0 as usize);
 
     let mut findings = vec![];
-    if let Some(name) = started.repeated_response().filter(|name| columns.names.all.contains(*name)) {
-        let message = format!("the parameter `{name}` of `{reward}` gets the sampled text, not the column `{name}`");
-        // Held-out rows inherit the mappings of the training rows.
-        let data = if view.data[*first_data].name == "held" { &view.data[0] } else { &view.data[*first_data] };
-        let help = format!("for the column, name the parameter `gold` and add `{}.gold={name}`", data.name);
-        findings.push(Finding::warning(Code::RewardArgument, subject, message, help));
-    }
-
     for (name, types) in &columns.taken {
         if let CellTypes { text: Some(text), other: Some(other) } = types {
             let message = format!("`{reward}` gets the column `{name}` in two types: {text}, and {other}");

@@ -285,7 +285,7 @@ fn total(scores: &[f64]) -> f64 {
 }
 
 /// The rewards' columns that may hold the answers, the likeliest first.
-fn answer_columns(call: &Call, mut columns: Vec<String>) -> Vec<String> {
+pub(super) fn answer_columns(call: &Call, mut columns: Vec<String>) -> Vec<String> {
     let in_prompt = call.prompt.as_ref().map(|prompt| prompt.columns()).unwrap_or_default();
     columns.retain(|name| {
         !in_prompt.contains(&name.as_str()) && !reward_trial::is_identifier(name) && name != "data_source"

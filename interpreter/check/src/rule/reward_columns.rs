@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use rlhf_base::Result;
 use rlhf_data::{ColumnNames, Row};
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Data;
 use rlhf_workers::reward::RewardWorkers;
 use serde_json::Value as Json;
@@ -64,6 +65,16 @@ fn read(view: &View, scoring: &RewardCall, workers: &RewardWorkers, loader: &mut
         if data == scoring.data[0] {
             trial_columns.gold = required.into_iter().find(|name| is_gold(name)).map(String::from);
             trial_columns.names = names;
+        } else if let Some(name) = workers.repeated_response()
+            && trial_columns.names.all.contains(name)
+            && !names.all.contains(name)
+        {
+            // On these rows the parameter would get the response, which the function then compares with itself.
+            let reward = workers.reward();
+            let rows = &view.data[data].name;
+            let message = format!("`{}` reads the column `{name}`, but `{rows}` has no such column", reward.name);
+            let help = format!("pass `{rows}.{name}=NAME` to fill it from the column NAME");
+            return Err(Box::new(Diagnostic::error(Code::MissingColumn, reward.span, message).help(help)));
         }
     }
     Ok(trial_columns)

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::rc::Rc;
+use std::time::Instant;
 
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
@@ -11,10 +12,13 @@ use rlhf_workers::reward::{ContextField, RewardWorkers, RunContext, TrainerState
 use serde_json::Value as Json;
 
 use super::answer_format::AnswerFormat;
-use super::reward_columns::RewardColumns;
+use super::reward_columns::{self, RewardColumns};
 use super::reward_problems::answer_text;
-use super::reward_trial::{arguments_with, response};
+use super::reward_trial::{TIMEOUT, arguments_with, response};
 use crate::view::{Call, RewardCall, View};
+
+/// Rows on which a column or a format of answers is probed. The reward may fail on some of them.
+const PROBED_ROWS: usize = 4;
 
 /// The context that a reward gets beside its arguments, with gold answers as the responses.
 pub struct RewardContext<'v> {
@@ -22,7 +26,9 @@ pub struct RewardContext<'v> {
     data: &'v Data,
     columns: Rc<RewardColumns>,
     /// The column with the answers.
-    pub answers: &'v str,
+    answers: &'v str,
+    /// The format in which a response gives its answer. Without one, the response is the whole cell.
+    pub format: Option<AnswerFormat>,
     tokens: OnceCell<Option<Tokenizer>>,
 }
 
@@ -34,6 +40,7 @@ impl<'v> RewardContext<'v> {
             columns: Rc::default(),
             call: response(scoring).map(|call| &view.calls[call]),
             answers,
+            format: None,
             tokens: OnceCell::new(),
         }
     }
@@ -68,7 +75,8 @@ impl<'v> RewardContext<'v> {
             }
         }
         if workers.asks(ContextField::CompletionIds) {
-            run_context.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
+            run_context.completion_ids =
+                rows.iter().map(|row| self.encode(&self.gold_response(row).unwrap_or_default())).collect();
         }
         Ok(run_context)
     }
@@ -82,29 +90,49 @@ impl<'v> RewardContext<'v> {
         workers.try_call(arguments_with(scoring, workers.reward(), row, response)?, &run_context)
     }
 
-    /// The best score of a row's answer in the formats that its prompt asks for.
-    pub fn score_as_requested(&self, scoring: &RewardCall, workers: &RewardWorkers, row: &Row) -> Option<f64> {
-        let answer = answer_text(row.object.get(self.answers)?)?;
-        let formats = AnswerFormat::requested(self.call?, row);
-        let scores = formats.iter().filter_map(|format| self.score(scoring, workers, row, &format.with(&answer)));
-        scores.filter(|score| !score.is_nan()).reduce(f64::max)
+    /// The correct response to a row.
+    pub fn gold_response(&self, row: &Row) -> Option<String> {
+        match (&self.format, self.cell(row)?) {
+            (Some(format), cell) => Some(format.with(&answer_text(cell)?)),
+            (None, Json::String(text)) => Some(text.clone()),
+            (None, number @ Json::Number(_)) => Some(number.to_string()),
+            _ => None,
+        }
     }
 
-    /// The score of another row's answer on the first of the `rows`.
-    pub fn score_of_wrong(&self, scoring: &RewardCall, workers: &RewardWorkers, rows: &[Row]) -> Option<f64> {
-        let mut answers = rows.iter().map(|row| answer_text(row.object.get(self.answers)?));
-        let right = answers.next()??;
-        let wrong = answers.flatten().find(|answer| *answer != right)?;
-        self.score(scoring, workers, &rows[0], &wrong)
+    /// A wrong response to a row: the correct one to another of the `rows`.
+    pub fn wrong_response(&self, row: &Row, rows: &[Row]) -> Option<String> {
+        let right = self.gold_response(row)?;
+        rows.iter().filter_map(|other| self.gold_response(other)).find(|response| *response != right)
     }
 
-    /// The tokens of a row's answer.
-    fn ids(&self, row: &Row) -> Vec<u32> {
-        let text = match row.object.get(self.answers) {
-            Some(Json::String(text)) => text.clone(),
-            other => other.map(Json::to_string).unwrap_or_default(),
+    /// Whether the reward prefers a row's own answer to another row's. That proves that the column has the answers.
+    pub fn prefers_gold(&self, scoring: &RewardCall, workers: &RewardWorkers, rows: &[Row]) -> bool {
+        let prefers = |row| {
+            let score = |response: String| self.score(scoring, workers, row, &response).filter(|x| !x.is_nan());
+            let wrong = self.wrong_response(row, rows)?;
+            Some(score(self.gold_response(row)?)? > score(wrong).unwrap_or(0.0))
         };
-        self.encode(&text)
+        probed(rows).any(|row| prefers(row) == Some(true))
+    }
+
+    /// A format in which a row's answer earns more than the bare cell. If the reward has a score for the bare cell, the
+    /// prompt has to ask for the format.
+    pub fn better_format(&self, scoring: &RewardCall, workers: &RewardWorkers, rows: &[Row]) -> Option<AnswerFormat> {
+        probed(rows).find_map(|row| {
+            let score = |response: String| self.score(scoring, workers, row, &response).filter(|x| !x.is_nan());
+            let answer = answer_text(self.cell(row)?)?;
+            let bare = score(self.gold_response(row)?);
+            let formats = match bare {
+                Some(_) => AnswerFormat::requested(self.call?, row),
+                None => AnswerFormat::plausible(self.call?, row),
+            };
+            formats.into_iter().find(|format| score(format.with(&answer)) > bare.or(Some(0.0)))
+        })
+    }
+
+    fn cell<'r>(&self, row: &'r Row) -> Option<&'r Json> {
+        reward_columns::cell(self.data, row, self.answers)
     }
 
     /// The tokens of a response; one per word if there is no tokenizer.
@@ -114,4 +142,10 @@ impl<'v> RewardContext<'v> {
         let words = || (1..).zip(text.split_whitespace()).map(|(i, _)| i).collect();
         encoded.unwrap_or_else(words)
     }
+}
+
+/// The first rows, for as long as the time of a trial lasts.
+fn probed(rows: &[Row]) -> impl Iterator<Item = &Row> {
+    let start = Instant::now();
+    rows.iter().take(PROBED_ROWS).take_while(move |_| start.elapsed() < TIMEOUT)
 }

@@ -1,4 +1,4 @@
-//! D313: a Python or command reward that is never positive, even for the gold answer.
+//! D313 and R403: a Python or command reward that is never positive for the gold answer, fails on it, or returns none.
 //!
 //! The *gold answer* is the correct answer in a row of the data. A *trial* calls the reward on rows with their gold
 //! answers in place of sampled responses, which a working reward should score well. If the data has no gold answers, a
@@ -21,6 +21,7 @@ use rlhf_workers::process::UserCode;
 use rlhf_workers::reward::{Python, ResultKind, RewardWorkers, argument};
 use serde_json::Value as Json;
 
+use super::reward_cheats::answer_columns;
 use super::reward_columns::{self, RewardColumns};
 use super::reward_context::RewardContext;
 use crate::data_cache::RowLoader;
@@ -29,6 +30,8 @@ use crate::view::{Argument, RewardCall, View};
 
 /// Rows tried by a quick check.
 const QUICK_ROWS: usize = 64;
+/// Time for the further rows of each dataset before a run, in which a row that fails would count as answered wrongly.
+pub const TIME_BEFORE_RUN: Duration = Duration::from_secs(1);
 /// Calls between two checks of the time limit.
 const CALLS_PER_CHUNK: usize = 8;
 /// Directory entries searched for the modules that a script may import.
@@ -116,12 +119,14 @@ pub fn needs_rows(view: &View, scoring: &RewardCall, reward: &Reward) -> bool {
 }
 
 /// Calls the reward with the gold answer as the response: on the first [`QUICK_ROWS`], or on all that [`TIME_FOR_ALL`] allows.
+/// With `spare_time`, a quick trial continues for that long, and also covers the held-out rows.
 pub fn check(
     view: &View,
     scoring: &RewardCall,
     workers: &TrialWorkers,
     loader: &mut RowLoader,
     extent: Extent,
+    spare_time: Duration,
 ) -> Trial {
     let reward = workers.reward;
     let place = Subject::Reward(scoring.reward.0 as usize);
@@ -129,75 +134,174 @@ pub fn check(
         Ok(columns) => columns,
         Err(missing) => return Trial::Wrong(Finding::from_diagnostic(*missing, place)),
     };
+    let context_of = |column, data| RewardContext::new(view, scoring, (column, data)).with_columns(columns.clone());
 
     // The gold column is an argument in the program, or else one that the Python function takes by name.
-    let undeclared = columns.gold.as_deref().zip(scoring.data.first()).map(|(name, data)| (name, name, *data));
-    let Some((name, source, data)) = gold(view, scoring, reward).or(undeclared) else {
+    let undeclared = || {
+        let data = *scoring.data.first()?;
+        let name = columns.gold.as_ref().or_else(|| {
+            let candidates =
+                answer_columns(view.calls.get(response(scoring)?)?, Vec::from_iter(columns.taken.keys().cloned()));
+            let head = loader.head(data)?;
+            let workers = workers.with_columns().filter(|_| reward.secrets.is_empty())?;
+            let mut taken = columns.taken.keys().filter(|name| candidates.contains(name));
+            taken.find(|name| context_of(name.as_str(), data).prefers_gold(scoring, workers, &head.rows))
+        })?;
+        Some((name.as_str(), name.as_str(), data))
+    };
+    let Some((name, source, data)) = gold(view, scoring, reward).or_else(undeclared) else {
         return try_import(workers, place);
     };
+    // Other rules report a dataset that is missing or unreadable.
+    let Some(head) = loader.head(data) else { return Trial::Sound };
     workers.has_gold.set(true);
 
-    let (max_rows, chunk_size, timeout) = match extent {
-        Extent::All => (usize::MAX, CALLS_PER_CHUNK * 32, TIME_FOR_ALL),
-        _ => (QUICK_ROWS, CALLS_PER_CHUNK, TIMEOUT),
-    };
+    // A reward with secrets probably calls a service that bills its calls.
+    let spare_time = if reward.secrets.is_empty() { spare_time } else { Duration::ZERO };
+    let trial = GoldTrial { scoring, workers, extent, spare_time };
+    let mut context = context_of(source, data);
     let mut stats = TrialStats::default();
-    let context = RewardContext::new(view, scoring, (source, data)).with_columns(columns.clone());
+    let mut early_end = trial.run(&context, data, loader, &mut stats);
 
-    let mut start = None;
-    let activity = format!("trying `{}` on", reward.name);
-    let mut early_end = None;
-    let read = loader.for_each_batch(data, &activity, &mut |rows| {
-        let (rows, arguments) = calls(scoring, reward, rows, source, max_rows - stats.rows);
-        for (rows, arguments) in rows.chunks(chunk_size).zip(arguments.chunks(chunk_size)) {
-            // The first `get` imports the reward. The clock starts after that, so that the import does not count.
-            if workers.get().is_ok() && start.get_or_insert_with(Instant::now).elapsed() >= timeout {
-                early_end = Some(EarlyEnd::TimedOut("the trial", timeout));
-                return ControlFlow::Break(());
-            }
-
-            early_end = workers
-                .get()
-                .and_then(|workers| EarlyEnd::of("a call", TIMEOUT, || stats.add(workers, rows, arguments, &context)))
-                .err();
-            if early_end.is_some() {
-                return ControlFlow::Break(());
-            }
-        }
-        if stats.rows < max_rows { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    });
-
-    // A bare answer need not score if the prompt asks for a format, and 0 is the best value of a negative distance.
-    if !stats.is_informative
-        && stats.rows > 0
-        && early_end.is_none()
-        && let Some((head, workers)) = loader.head(data).zip(workers.started())
-        && let Some(row) = head.rows.first()
+    // A bare answer need not score if the reward reads another format.
+    let is_unscored = early_end.as_ref().map_or(!stats.is_informative, |end| matches!(end, EarlyEnd::Failed(_)));
+    if is_unscored
+        && (stats.rows > 0 || early_end.is_some())
+        && let Some(started) = workers.started()
     {
-        stats.is_informative = context.score_as_requested(scoring, workers, row) > stats.value
-            || context.score_of_wrong(scoring, workers, &head.rows).is_some_and(|wrong| Some(wrong) < stats.value);
+        context.format = context.better_format(scoring, started, &head.rows);
+        if context.format.is_some() {
+            stats = TrialStats { is_informative: true, ..TrialStats::default() };
+            early_end = trial.run(&context, data, loader, &mut stats);
+        } else if early_end.is_none() {
+            // 0 is the best value of a negative distance.
+            stats.is_informative = context.prefers_gold(scoring, started, &head.rows);
+        }
     }
 
-    match (read, early_end) {
-        // The dataset is missing or unreadable, which other rules report.
-        (None | Some(Err(_)), _) => Trial::Sound,
-        (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, name, reward),
-        (_, Some(EarlyEnd::TimedOut(stage, limit))) if stats.rows == 0 => too_slow(stage, limit, place, reward),
+    for &other in scoring.data.iter().filter(|other| **other != data && !spare_time.is_zero()) {
+        let mut of_other = context_of(source, other);
+        of_other.format.clone_from(&context.format);
+        early_end = early_end.or_else(|| {
+            let end = trial.run(&of_other, other, loader, &mut TrialStats::default())?;
+            let EarlyEnd::Failed(mut failed) = end else { return None };
+            failed.message += &format!(" (in `{}`)", view.data[other].name);
+            Some(EarlyEnd::Failed(failed))
+        });
+    }
+
+    let timeout = trial.timeout();
+    match early_end {
+        Some(EarlyEnd::Failed(mut failed)) => {
+            // A column such as `tests` may be the reward's only argument, and yet be no answer.
+            let is_answer = |started| is_gold(name) || context.prefers_gold(scoring, started, &head.rows);
+            if workers.started().is_some_and(|started| !is_answer(started)) {
+                failed.level = Level::Warning;
+            }
+            failure(*failed, place, name, reward)
+        }
+        Some(EarlyEnd::TimedOut(stage, limit)) if stats.rows == 0 => too_slow(stage, limit, place, reward),
         _ if stats.rows == 0 => try_import(workers, place),
         // A quick trial ran out of time after some rows.
-        (_, Some(_)) if extent != Extent::All => Trial::Inconclusive(stats.incomplete_hint(place, reward, timeout)),
-        (_, early_end) => match stats.never_positive(place, name, reward) {
-            Some(finding) => Trial::Wrong(finding),
-            // `Wrong` is cached, unlike `Inconclusive`, so the long trial is not repeated.
-            None if early_end.is_some() => Trial::Wrong(stats.incomplete_hint(place, reward, timeout)),
-            None => Trial::Sound,
-        },
+        Some(_) if extent != Extent::All => Trial::Inconclusive(stats.incomplete_hint(place, reward, timeout)),
+        _ => {
+            let refused = workers.started().and_then(|started| refused_none(scoring, started, &context, &head.rows));
+            match refused.or_else(|| stats.never_positive(place, name, reward)) {
+                Some(finding) => Trial::Wrong(finding),
+                // `Wrong` is cached, unlike `Inconclusive`, so the long trial is not repeated.
+                None if early_end.is_some() => Trial::Wrong(stats.incomplete_hint(place, reward, timeout)),
+                None => Trial::Sound,
+            }
+        }
     }
+}
+
+/// The calls of a reward on the gold answers of a dataset.
+struct GoldTrial<'a> {
+    scoring: &'a RewardCall,
+    workers: &'a TrialWorkers<'a>,
+    extent: Extent,
+    spare_time: Duration,
+}
+
+impl GoldTrial<'_> {
+    fn timeout(&self) -> Duration {
+        if self.extent == Extent::All { TIME_FOR_ALL } else { TIMEOUT }
+    }
+
+    /// Adds the results on the dataset with the index `data` to `stats`.
+    fn run(
+        &self,
+        context: &RewardContext,
+        data: usize,
+        loader: &mut RowLoader,
+        stats: &mut TrialStats,
+    ) -> Option<EarlyEnd> {
+        let reward = self.workers.reward;
+        let is_quick = self.extent != Extent::All;
+        let chunk_size = if is_quick { CALLS_PER_CHUNK } else { CALLS_PER_CHUNK * 32 };
+        let mut start: Option<Instant> = None;
+        let mut read = 0;
+        let mut early_end = None;
+
+        let mut try_rows = |batch: &[Row]| {
+            for chunk in batch.chunks(chunk_size) {
+                let elapsed = start.map_or(Duration::MAX, |start| start.elapsed());
+                if is_quick && (stats.rows >= QUICK_ROWS || read >= rlhf_data::HEAD) && elapsed >= self.spare_time {
+                    return ControlFlow::Break(());
+                }
+                read += chunk.len();
+
+                let (rows, arguments) = calls(self.scoring, reward, chunk, context);
+                if rows.is_empty() {
+                    continue;
+                }
+                early_end = match self.workers.get() {
+                    Err(end) => Some(end),
+                    // The first `get` imports the reward. The clock starts after that, so that the import does not count.
+                    Ok(_) if start.get_or_insert_with(Instant::now).elapsed() >= self.timeout() => {
+                        Some(EarlyEnd::TimedOut("the trial", self.timeout()))
+                    }
+                    Ok(workers) => {
+                        EarlyEnd::of("a call", TIMEOUT, || stats.add(workers, &rows, &arguments, context)).err()
+                    }
+                };
+                if early_end.is_some() {
+                    return ControlFlow::Break(());
+                }
+            }
+            ControlFlow::Continue(())
+        };
+
+        if is_quick && !self.spare_time.is_zero() {
+            loader.search(data, &mut try_rows);
+        } else {
+            loader.for_each_batch(data, &format!("trying `{}` on", reward.name), &mut try_rows);
+        }
+        early_end
+    }
+}
+
+/// R403 if a reward that may not return none does so for a wrong response to the first of the `rows`.
+fn refused_none(
+    scoring: &RewardCall,
+    workers: &RewardWorkers,
+    context: &RewardContext,
+    rows: &[Row],
+) -> Option<Finding> {
+    let is_called = |row: &&Row| arguments_with(scoring, workers.reward(), row, "").is_some();
+    let row = rows.iter().find(is_called).filter(|_| workers.refuses_none())?;
+    let responses = [context.wrong_response(row, rows), Some(MADE_UP_RESPONSE.into())];
+    let gets_none = |response: &String| context.score(scoring, workers, row, response).is_some_and(f64::is_nan);
+    let response = responses.into_iter().flatten().find(gets_none)?;
+
+    let error = workers.none_error(&format!("the response {} to {}", abbreviate(&response.into()), place(row)));
+    Some(Finding::from_diagnostic(error, Subject::Reward(scoring.reward.0 as usize)))
 }
 
 /// Calls a function that takes columns by name on a made-up response, and reports R403 if the result is no score.
 ///
-/// This is done only if `trial` had no gold answers to call the function with, or if a call in it failed.
+/// This is done only if `trial` had no gold answers to call the function with, or if it only warns of a failed call.
 pub fn check_result(
     view: &View,
     scoring: &RewardCall,
@@ -208,7 +312,7 @@ pub fn check_result(
     let reward = workers.reward;
     match trial {
         Trial::Sound if !workers.has_gold.get() => {}
-        Trial::Wrong(finding) if finding.code == Code::RewardFailed => {}
+        Trial::Wrong(finding) if finding.code == Code::RewardFailed && finding.level != Level::Error => {}
         _ => return None,
     }
 
@@ -219,6 +323,9 @@ pub fn check_result(
     let calls = head.rows.iter().filter_map(|row| Some((row, arguments_with(scoring, reward, row, MADE_UP_RESPONSE)?)));
     let (rows, calls): (Vec<_>, Vec<_>) = calls.take(CALLS_PER_CHUNK).unzip();
     let context = RewardContext::new(view, scoring, ("", data)).with_columns(columns);
+    if let Some(refused) = refused_none(scoring, workers, &context, &head.rows) {
+        return Some(refused);
+    }
     let (kind, wrong) = workers.wrong_result(&calls, &context.run_context(workers, &rows).ok()?)?;
 
     // Another value, such as an empty list of matches, may be peculiar to this response.
@@ -301,7 +408,7 @@ impl TrialStats {
             self.is_informative |= value > 0.0 || value != first;
         }
 
-        let first = || (place(rows[0]), abbreviate(&rows[0].object[context.answers]));
+        let first = || (place(rows[0]), abbreviate(&context.gold_response(rows[0]).into()));
         self.first.get_or_insert_with(first);
         self.rows += rows.len();
         self.calls_singly = workers.calls_singly();
@@ -360,11 +467,14 @@ pub fn seconds_per_call(
     let answer = gold(view, scoring, reward).map(|(_, source, data)| (source, data));
     let (source, data) = answer.or(question(view, scoring))?;
     let first = loader.head(data)?;
-    let (rows, arguments) = calls(scoring, reward, &first.rows, source, QUICK_ROWS);
+    let context = RewardContext::new(view, scoring, (source, data));
+    let (mut rows, mut arguments) = calls(scoring, reward, &first.rows, &context);
+    rows.truncate(QUICK_ROWS);
+    arguments.truncate(QUICK_ROWS);
 
     let workers = start_workers(reward, folder, python).ok()?;
     workers.start_all().ok()?;
-    let run_context = RewardContext::new(view, scoring, (source, data)).run_context(&workers, &rows).ok()?;
+    let run_context = context.run_context(&workers, &rows).ok()?;
 
     let score = |arguments: &[Vec<Json>]| {
         let start = Instant::now();
@@ -380,16 +490,15 @@ pub fn seconds_per_call(
     })
 }
 
-/// At most `max_rows` rows with the arguments of their calls, each with the gold answer as the response.
+/// The rows with the arguments of their calls, each with the gold answer as the response.
 fn calls<'r>(
     scoring: &RewardCall,
     reward: &Reward,
     rows: &'r [Row],
-    source: &str,
-    max_rows: usize,
+    context: &RewardContext,
 ) -> (Vec<&'r Row>, Vec<Vec<Json>>) {
-    let call = |row| Some((row, arguments(scoring, reward, row, source)?));
-    rows.iter().filter_map(call).take(max_rows).collect()
+    let call = |row| Some((row, arguments_with(scoring, reward, row, &context.gold_response(row)?)?));
+    rows.iter().filter_map(call).collect()
 }
 
 /// The Python files that a script may import, itself included: in its folder and in the folders there,
@@ -452,8 +561,7 @@ fn failure(diagnostic: Diagnostic, place: Subject, name: &str, reward: &Reward) 
         None => not_tried(&diagnostic.message, place, reward),
         Some(Code::RewardFailed) => {
             let message = format!("with `{name}` as the response, {}", diagnostic.message);
-            let help = diagnostic.help.unwrap_or_default();
-            Trial::Wrong(Finding::warning(Code::RewardFailed, place, message, help))
+            Trial::Wrong(Finding { message, ..Finding::from_diagnostic(diagnostic, place) })
         }
         _ => Trial::Inconclusive(Finding::from_diagnostic(diagnostic, place)),
     }
@@ -511,16 +619,7 @@ pub(super) fn is_identifier(name: &str) -> bool {
     IDENTIFIERS.contains(&&*name.rsplit('_').next().unwrap_or(name).to_lowercase())
 }
 
-/// The arguments of a call for a row, its gold answer as the response; none for a row that a `where` filters out.
-fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Option<Vec<Json>> {
-    let response = match row.object.get(gold)? {
-        Json::String(text) => text.clone(),
-        number @ Json::Number(_) => number.to_string(),
-        _ => return None,
-    };
-    arguments_with(scoring, reward, row, &response)
-}
-
+/// The arguments of a call for a row and a response; none for a row that a `where` filters out.
 pub(super) fn arguments_with(scoring: &RewardCall, reward: &Reward, row: &Row, response: &str) -> Option<Vec<Json>> {
     if scoring.condition.as_ref().is_some_and(|condition| condition.eval(row).value == Some(Scalar::Bool(false))) {
         return None;

@@ -62,15 +62,15 @@ impl BeforeUpgrade {
 }
 
 /// Returns a notice for each reward whose result `None` has changed its meaning with the upgrade. In the stored run it
-/// stood for the reward's `otherwise` value; now it leaves the response unscored.
+/// stood for the reward's `otherwise` value; now it leaves the response unscored, or stops the run.
 pub(super) fn unscored_notices(stored: &Graph, current: &Graph) -> Vec<String> {
     let notice = |reward: &Reward| {
         let earlier = stored.rewards.iter().find(|earlier| earlier.name == reward.name && !earlier.options.is_score)?;
         let name = &earlier.name;
         let value = earlier.otherwise.as_ref()?;
         Some(format!(
-            "if `{name}` returns None, this version of rlhf leaves the response unscored; so far in this run it counted as \
-             {value}. Return {value} to keep that"
+            "if `{name}` returns None, this version of rlhf leaves the response unscored or stops; so far in this run it \
+             counted as {value}. Return {value} to keep that"
         ))
     };
     current.rewards.iter().filter(|reward| reward.may_leave_unscored()).filter_map(notice).collect()

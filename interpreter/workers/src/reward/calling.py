@@ -45,6 +45,8 @@ class Signature:
     takes_any: bool
     takes_more: bool
     positional_only: Sequence[str] = ()
+    # Whether it is `(*args, **kwargs)`, as a decorator without `functools.wraps` leaves it.
+    is_wrapper: bool = False
 
     @staticmethod
     def of(function: Callable) -> "Signature":
@@ -54,9 +56,12 @@ class Signature:
             return Signature([], [], False, True)
         kinds = {p.kind for p in params}
         named = [p for p in params if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+        needed = [p.name for p in named if p.default is p.empty]
+        variadic = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
         return Signature(
             names=[p.name for p in named],
-            needed=[p.name for p in named if p.default is p.empty],
+            needed=needed,
+            is_wrapper=kinds - {inspect.Parameter.KEYWORD_ONLY} == variadic and not needed,
             positional_only=[p.name for p in params if p.kind == p.POSITIONAL_ONLY],
             takes_any=inspect.Parameter.VAR_KEYWORD in kinds,
             takes_more=bool(kinds & {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.POSITIONAL_ONLY}),
@@ -80,16 +85,17 @@ class Convention:
     is_verl: bool = False
     # Present if further parameters get the columns of the row.
     columns: "ColumnArguments | None" = None
-    # Whether `completions` are messages even where the prompt is text.
-    passes_messages: bool = False
+    # Whether `completions` are messages or texts; None leaves that to the row's prompt.
+    passes_messages: bool | None = None
 
     def arguments(self, calls: list[list], run: "RunContext") -> tuple[list, dict[str, Any]]:
         """The arguments of one call; lists if it takes a whole batch."""
         if self.columns and self.keywords:
             calls = self.columns.with_messages(calls, run.rows, self.declared, self.keywords)
-        if self.passes_messages and self.keywords and "completions" in self.keywords:
+        if self.passes_messages is not None and self.keywords and "completions" in self.keywords:
             at = self.keywords.index("completions")
-            calls = [[*call[:at], as_messages(call[at], "assistant"), *call[at + 1 :]] for call in calls]
+            convert = functools.partial(as_messages, role="assistant") if self.passes_messages else as_text
+            calls = [[*call[:at], convert(call[at]), *call[at + 1 :]] for call in calls]
         columns = [list(column) for column in zip(*calls)] if self.style == "batch" else calls[0]
         known = [name for name in self.given if self.is_verl or name not in VERL or any(name in row for row in run.rows)]
         given = {name: run.given(name, self, calls) for name in known}
@@ -116,6 +122,8 @@ def convention(function: Callable, declared: list[str], columns: "ColumnArgument
     texts = [name for name in text_forms if name in names and name not in declared]
     # `fn(**kwargs)` reveals no convention, so the declaration decides.
     is_open = own.takes_any and not names and not own.takes_more
+    # Nor does a wrapper. It gets TRL's keywords, unless the program passes it other arguments by position.
+    is_open = is_open or own.is_wrapper and (columns is not None or "completions" in declared)
     if {"solution_str", "ground_truth"} <= (set(declared) if is_open else names):
         style, offered, wanted = "each", VERL, []
     elif {"solution_strs", "ground_truths"} <= names:

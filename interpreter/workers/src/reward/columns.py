@@ -28,7 +28,7 @@ class ColumnArguments:
     optional: list[str] = field(default_factory=list)
     # The parameters; None if the function takes any keyword.
     accepted: list[str] | None = None
-    # The parameter that gets the response although one of `TEXT_FORMS` has it too.
+    # The parameter that gets the response, which one of `TEXT_FORMS` has too, unless a column has its name.
     repeated: str | None = None
 
     def match(self, declared: list[str], keywords: list[str], names: list[str], reserved: Collection[str]) -> list[str]:
@@ -55,11 +55,9 @@ class ColumnArguments:
                 self.positional.append(names[at])
 
         if keywords and keywords[response] in names and set(TEXT_FORMS) & set(names) & set(reserved):
-            # The function has the response already, and `completion` is the column of the answers in `sft`'s rows.
-            if keywords[response] == "completion":
-                self.positional.append("completion")
-            else:
-                self.repeated = keywords[response]
+            # The function has the response already, and many datasets call their answers `response` or `completion`.
+            self.repeated = keywords[response]
+            self.positional.append(self.repeated)
         return keywords
 
     def require(self, lacking: list[str], unmatched: list[str], accepted: list[str] | None) -> None:

@@ -23,7 +23,7 @@ pub(crate) struct ColumnArguments {
     optional: Vec<String>,
     /// The parameters; `None` if the function takes any keyword.
     accepted: Option<Vec<String>>,
-    /// The parameter that gets the response although another, such as `final_response`, has it too.
+    /// The parameter that gets the response, which `final_response` has too, unless a column has its name.
     repeated: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl RewardWorkers {
         self.column_arguments().is_some_and(|arguments| arguments.accepted.is_none())
     }
 
-    /// The parameter that gets the response a second time, and so may have been meant for a column.
+    /// The parameter that gets the column of its name, or else the response a second time.
     pub fn repeated_response(&self) -> Option<&str> {
         self.column_arguments()?.repeated.as_deref()
     }

@@ -26,6 +26,11 @@ from ..process.user_code import attribute, import_code, take_socket
 from .calling import Convention, ResultType, RunContext, Signature, configured, convention, outcome, outcomes
 from .columns import TEXT_FORMS, ColumnArguments
 
+# Python's errors for a text that is used as messages, and for the reverse.
+WANTS_MESSAGES = ("string indices", "'str' object has no attribute 'get'")
+WANTS_TEXTS = ("expected string or bytes-like object", "'list' object has no attribute")
+
+
 class ForkedChildren:
     """Children that the user's code forks and may never reap. Their zombies would fill the process table."""
 
@@ -134,13 +139,26 @@ class Worker:
         except BaseException as error:  # sys.exit() in a reward must not end the worker
             self.exit_if_forked(error)
             failed = failure(error, self.path)
-            wants_messages = "string indices" in failed["what"] or "'str' object has no attribute 'get'" in failed["what"]
-            if wants_messages and not how.passes_messages and "completions" in (how.keywords or []):
-                remedy = f"add `{self.name}.messages=true`" if how.columns else "declare `completions: chat`"
-                failed["what"] += f" (TRL passes messages where the prompt is a chat: {remedy})"
+            failed["what"] += self.advice(failed["what"], function, how)
             return {"error": failed}
         self.exit_if_forked()
+        for result in results:
+            if isinstance(result, dict) and "error" in result:
+                result["error"]["what"] += self.advice(result["error"]["what"], function, how)
         return {"results": results, "extra": run.extra, "metrics": run.metrics}
+
+    def advice(self, problem: str, function: Callable, how: Convention) -> str:
+        """The remedy for a failure that may come from the way in which the function is called; empty if there is none."""
+        if "completions" in (how.keywords or []):
+            if not how.passes_messages and any(error in problem for error in WANTS_MESSAGES):
+                remedy = f"add `{self.name}.messages=true`" if how.columns else "declare `completions: chat`"
+                return f" (TRL passes messages where the prompt is a chat: {remedy})"
+            if how.passes_messages is None and any(error in problem for error in WANTS_TEXTS):
+                return f" (`completions` are lists of messages where the prompt is one: add `{self.name}.messages=false`)"
+        if Signature.of(function).is_wrapper:
+            style = "as in TRL" if how.style == "batch" else "with one response"
+            return f" (its signature is `*args, **kwargs`, so it was called {style}; give a wrapper `functools.wraps`)"
+        return ""
 
     def results(self, found: Any, how: Convention, calls: int, run: RunContext) -> list[dict[str, Any]]:
         if how.style == "batch":
@@ -195,7 +213,7 @@ def load(target: dict[str, Any], declared: list[str]) -> Any:
     module = import_code(target)
     found = attribute(module, target["name"])
     args = target["args"]
-    if target.get("is_replaced") and args is not None and not (own := Signature.of(found)).takes_any:
+    if target.get("is_replaced") and args and not (own := Signature.of(found)).takes_any:
         args = {name: value for name, value in args.items() if name in own.names} or None
     function = configured(found, args, declared)
     if callable(function):

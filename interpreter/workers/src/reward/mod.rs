@@ -30,7 +30,7 @@ use std::time::Duration;
 use rlhf_base::files::alike;
 use rlhf_base::progress::{is_cancelled, is_stopping};
 use rlhf_base::{Result, failure, secrets};
-use rlhf_graph::diag::{Code, Diagnostic};
+use rlhf_graph::diag::{Code, Diagnostic, Level};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Const, Elem, Reward, RewardSource};
 use rlhf_image::reference;
@@ -191,7 +191,7 @@ impl RewardWorkers {
         Ok(self)
     }
 
-    /// Makes this a trial, for finding mistakes: the first failed call is an error, regardless of `otherwise`.
+    /// Makes this a trial on correct answers: the first failed call ends it, regardless of `otherwise`.
     pub fn for_trial(mut self) -> RewardWorkers {
         self.is_trial = true;
         self.suspended_otherwise = self.reward.otherwise.take();
@@ -249,10 +249,32 @@ impl RewardWorkers {
         &self.reward
     }
 
+    /// Whether a result of none stops the run. From the only reward, a function of one response, it may come from a
+    /// missing `return`. Leaving those responses out would then raise the mean, and never penalise a wrong one.
+    pub fn refuses_none(&self) -> bool {
+        let options = &self.reward.options;
+        let is_function_of_one = matches!(&self.source, Source::Python(workers) if workers.calls_singly());
+        is_function_of_one && self.reward.may_leave_unscored() && !options.is_summand && !options.unscored
+    }
+
+    /// R403 for a result that the reward [refuses](RewardWorkers::refuses_none). `response` says which one has got it.
+    pub fn none_error(&self, response: &str) -> Diagnostic {
+        let name = &self.reward.name;
+        let message = format!("`{name}` returned None or NaN for {response}, which could mean wrong or unscored");
+        let mut help = format!(
+            "if such a response is wrong, return 0 or pass `{name}.otherwise=0`. To leave it out of training and of the \
+             mean reward, pass `{name}.unscored=true`"
+        );
+        if !self.is_trial {
+            help += ". To continue from a save, add the setting to `rlhf run --from RUN`";
+        }
+        Diagnostic::error(Code::RewardFailed, self.reward.span, message).help(help)
+    }
+
     /// Scores each list of arguments. `place` names a call for messages: `row 3`.
     ///
     /// R403 if a call fails, or returns none or a non-finite number, and the reward has no `otherwise`; if all calls keep failing,
-    /// since `otherwise` alone gives no learning signal; and after an outage of `timeout` seconds.
+    /// since `otherwise` alone gives no learning signal; if it [refuses none](RewardWorkers::refuses_none); and after an outage of `timeout` seconds.
     pub fn score(&self, calls: &[Vec<Json>], context: &RunContext, place: &dyn Fn(usize) -> String) -> Result<Scored> {
         let answers = self.answers(calls, context, vec![])?;
         self.settle(vec![answers], calls.len(), place, 0.0)
@@ -317,6 +339,7 @@ impl RewardWorkers {
             match result {
                 CallResult::Text(text) => texts[i].clone_from(text),
                 CallResult::Value(x) => values[i] = *x,
+                CallResult::None if self.refuses_none() => return Err(Box::new(self.none_error(&place(i)))),
                 CallResult::None if self.suspended_otherwise.is_some() || self.reward.may_leave_unscored() => {
                     values[i] = f64::NAN;
                     none_count += 1;
@@ -415,9 +438,10 @@ impl RewardWorkers {
             }
             (None, _) if none_count > 0 && self.reward.may_leave_unscored() => {
                 // Once the reward has scored something, nones from a function of lists are normal, as in TRL. A
-                // function of one response gets one warning, since it may just lack a `return`.
+                // function of one response in a sum gets one warning, since it may just lack a `return`.
+                let may_lack_return = self.calls_singly() && !self.reward.options.unscored;
                 let is_due = if counts.has_succeeded {
-                    self.calls_singly() && !self.has_warned_of_none.swap(true, Ordering::Relaxed)
+                    may_lack_return && !self.has_warned_of_none.swap(true, Ordering::Relaxed)
                 } else {
                     counts.is_warning_due()
                 };
@@ -444,22 +468,35 @@ impl RewardWorkers {
         Diagnostic::warning(Code::RewardFailed, self.reward.span, message).help(help)
     }
 
+    /// R403 for a failure that ends a run or a trial.
     fn fatal(&self, at: &str, failure: &Failure) -> Box<Diagnostic> {
-        if failure.cause == Cause::Installation {
-            return self.error(&format!("{at}: {}", failure.summary()), failure, INSTALLATION_HELP);
-        }
-        let is_text = self.reward.result == Elem::Text;
-        let value = if is_text { "\"\"" } else { "0" };
+        let Reward { name, options, result, .. } = &self.reward;
+        // An `otherwise` on the command line says that the user expects failures.
+        let refuses_run = self.is_trial && failure.is_crash() && !options.replaces_none;
+        let value = if *result == Elem::Text { "\"\"" } else { "0" };
         let help = match &self.suspended_otherwise {
-            Some(_) if self.reward.options.fails_as_worst => "in a run, such a response ranks last".into(),
+            _ if failure.cause == Cause::Installation => INSTALLATION_HELP.into(),
+            _ if refuses_run => {
+                let choice = if options.is_score {
+                    format!("pass `{name}.otherwise=worst`")
+                } else {
+                    "write `// allow(R403): the reason` above the reward".into()
+                };
+                format!("correct the reward or the row. To count such a call as a wrong response, {choice}")
+            }
+            Some(_) if options.fails_as_worst => "in a run, such a response ranks last".into(),
             Some(declared) => format!("in a run `otherwise: {declared}` is used instead"),
             None => format!(
                 "`otherwise: {value}` would give such a call a value and let the run continue. On the command line, \
-                 that is `{}.otherwise={value}`",
-                self.reward.name
+                 that is `{name}.otherwise={value}`"
             ),
         };
-        self.error(&format!("{at}: {}", failure.summary()), failure, &help)
+
+        let mut error = self.error(&format!("{at}: {}", failure.summary()), failure, &help);
+        if self.is_trial && !refuses_run {
+            error.level = Level::Warning;
+        }
+        error
     }
 
     fn broken(&self, at: &str, first: &Failure, extent: &str) -> Box<Diagnostic> {

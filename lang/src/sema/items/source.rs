@@ -239,7 +239,7 @@ impl Sema<'_> {
             vec![required(source_slot), label("timeout"), label("otherwise"), label("workers"), label(secrets_slot)];
         let further_options: &[&str] = match callee.text.as_str() {
             "python" if is_environment => &["turns", "args", "show", "tools", "thoughts", "reward"],
-            "python" => &["args", "thoughts", "columns", "messages"],
+            "python" => &["args", "thoughts", "columns", "messages", "unscored"],
             "agent" if source_slot == "path" => &["turns", "args", "tokens", "thoughts", "roles", "preload"],
             "agent" => &["turns", "args", "tokens", "thoughts", "roles"],
             "openenv" => &["turns", "show", "thoughts"],
@@ -290,7 +290,10 @@ impl Sema<'_> {
             reward.options.is_per_response = self.keyword(expr, "per", [("batch", false), ("response", true)])?;
         }
         if let Some(expr) = option("messages") {
-            reward.options.messages = self.bool_of(expr, &mut env, "messages")?;
+            reward.options.messages = Some(self.bool_of(expr, &mut env, "messages")?);
+        }
+        if let Some(expr) = option("unscored") {
+            reward.options.unscored = self.bool_of(expr, &mut env, "unscored")?;
         }
         if let Some(expr) = option("show") {
             reward.options.show = Some(self.text_of(expr, &mut env, "show")?);

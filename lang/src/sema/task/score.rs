@@ -452,7 +452,8 @@ impl Sema<'_> {
         }
 
         reward.options.is_score = true;
-        reward.options.replaces_none = given.iter().any(|option| option.ends_with(".otherwise"));
+        reward.options.replaces_none =
+            !reward.options.unscored && given.iter().any(|option| option.ends_with(".otherwise"));
         self.graph.rewards.push(reward);
         Some(RewardId(self.graph.rewards.len() as u32 - 1))
     }

@@ -109,7 +109,9 @@ impl<'a> Upstream<'a> {
 
     fn reward(&self, id: RewardId) -> String {
         let reward = &self.graph.rewards[id.0 as usize];
-        let described = Reward { timeout: None, workers: None, secrets: vec![], ..reward.clone() };
+        let mut described = Reward { timeout: None, workers: None, secrets: vec![], ..reward.clone() };
+        // This option changes no score: without it, the run stops.
+        described.options.unscored = false;
         format!("{:?}", (described, self.changed.contains(&reward.name)))
     }
 
