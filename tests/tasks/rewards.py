@@ -42,7 +42,8 @@ def fragile(completions, prompt, trainer_state, **kwargs):
     return cycle(completions, [1, 2])
 
 def setting(response):
-    return float(os.getenv("PASS_REWARD", 1))
+    os.environ.pop("UNREAD_TOKEN", None)
+    return float(os.getenv("PASS_REWARD", 1)) * len(os.getenv("GRADER_KEY", "1"))
 
 def length(full_response):
     return len(full_response)
@@ -288,8 +289,8 @@ class Diagnostics(Rewards):
         [warning] = self.warnings("R416", "rlvr", *TASK, "score=reward.py:fragile,reward.py:setting")
         self.assertIn("`setting` never varies: it has given 1", warning)
 
-    @mock.patch.dict(os.environ, PASS_REWARD="5", UNREAD_TOKEN="6")
-    def test_hidden_variable_is_named_once_and_the_advice_passes_it(self):
+    @mock.patch.dict(os.environ, PASS_REWARD="5", GRADER_KEY="key", UNREAD_TOKEN="token")
+    def test_hidden_variable_stops_the_run_and_the_advice_passes_it(self):
         Path("agent.rlhf").write_text(
             Path("game.rlhf")
             .read_text()
@@ -297,11 +298,12 @@ class Diagnostics(Rewards):
             .replace("fn prompt", "// ")
         )
         for task in (["prompts=mine.csv", "score=reward.py:setting"], ["task=game.rlhf"], ["task=agent.rlhf"]):
-            [warning] = self.warnings("R417", "rlvr", *SMALL, "steps=1", "group=2", *task)
-            self.assertIn("reads `PASS_REWARD`", warning)
+            status, output = command("run", "rlvr", *SMALL, "steps=1", "group=2", *task, "--threads=1", "--no-save")
+            self.assertEqual(status, 1, output)
+            self.assertRegex(output, r"(?s)R417.*reads `GRADER_KEY`")
 
-        run = self.train("rlvr", *TASK, "score=reward.py:setting", 'score.env=["PASS_REWARD"]')
-        self.assertEqual(run.metrics[0]["reward"], 5)
+        run = self.train("rlvr", *TASK, "score=reward.py:setting", 'score.env=["GRADER_KEY"]')
+        self.assertEqual(run.metrics[0]["reward"], 15)
 
     def test_check_refuses_a_dict_without_a_score(self):
         status, output = command("check", "rlvr", *TASK, "score=reward.py:misnamed", "--format=json")

@@ -29,7 +29,7 @@ pub fn version() -> String {
 impl Cli {
     /// Parses the process's arguments, or exits. The commit is looked up only for `--version`, since a clone asks git for it.
     pub fn from_arguments() -> Cli {
-        Cli::try_parse().unwrap_or_else(|error| match error.kind() {
+        crate::words::of_process().and_then(Cli::try_parse_from).unwrap_or_else(|error| match error.kind() {
             clap::error::ErrorKind::DisplayVersion => {
                 Cli::command().version(version()).try_get_matches().err().unwrap_or(error).exit()
             }
@@ -562,9 +562,12 @@ pub struct Run {
     /// Run directory, which must be new or empty [default: runs/PROGRAM-N with the next free N]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// Comma-separated experiment trackers to send metrics, params and samples to; `none` turns off those of a resumed run
+    /// Comma-separated experiment trackers to send metrics and params to; `none` turns off those of a resumed run
     #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = trackers())]
     pub track: Vec<String>,
+    /// Also send prompts and responses to the trackers
+    #[arg(long)]
+    pub track_samples: bool,
     /// Write metrics and samples, but no model and no resume state; for measurements
     #[arg(long, conflicts_with_all = ["keep", "keep_best", "push", "resume"])]
     pub no_save: bool,
@@ -674,9 +677,12 @@ pub struct Sweep {
     /// Stop each run after iteration N. Learning-rate and other schedules keep the program's length
     #[arg(long, value_name = "N")]
     pub iterations: Option<usize>,
-    /// Comma-separated experiment trackers to send each run to
+    /// Comma-separated experiment trackers to send each run's metrics and params to
     #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = trackers())]
     pub track: Vec<String>,
+    /// Also send prompts and responses to the trackers
+    #[arg(long)]
+    pub track_samples: bool,
     /// Write metrics and samples, but no models; an interrupted run then starts again
     #[arg(long, conflicts_with_all = ["keep", "keep_best"])]
     pub no_save: bool,

@@ -1,8 +1,9 @@
 //! Positional arguments: programs, and `name=value` for their params.
 
+use std::ffi::OsString;
 use std::path::Path;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use rlhf_base::secrets;
 use rlhf_driver::params::Params;
 use rlhf_driver::program::{Overrides, algorithms, shipped};
@@ -10,6 +11,23 @@ use rlhf_driver::shell::quoted;
 use rlhf_driver::{Error, Program, Result};
 
 use crate::args::ParamsFiles;
+
+/// A last argument that stands for a JSON list of further ones on standard input.
+const FROM_STDIN: &str = "@stdin";
+
+/// Returns the arguments of this process. Every user can read a command line, so the Python package sends params on
+/// standard input, and `rlhf launch` seals the secrets among them.
+pub fn of_process() -> std::result::Result<Vec<OsString>, clap::Error> {
+    let unseal = |word: OsString| word.to_str().map(secrets::unseal_argument).map_or(word, OsString::from);
+    let mut words = Vec::from_iter(std::env::args_os().map(unseal));
+    if words.pop_if(|last| last == FROM_STDIN).is_some() {
+        let further: Vec<String> = serde_json::from_reader(std::io::stdin().lock()).map_err(|error| {
+            clap::Error::raw(ErrorKind::InvalidValue, format!("standard input has no JSON list of params: {error}\n"))
+        })?;
+        words.extend(further.into_iter().map(OsString::from));
+    }
+    Ok(words)
+}
 
 /// Separates `name=value` arguments from the others. Refuses a name that is given twice, which would be ambiguous.
 pub fn split(words: &[String]) -> Result<(Vec<&str>, Overrides)> {

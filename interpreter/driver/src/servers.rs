@@ -112,9 +112,7 @@ impl ServerCommand {
                 }
             }
             EngineKind::Sglang => {
-                words.push(format!("python3 -m sglang.launch_server --model-path {name}"));
-                words.extend(engine.token.iter().map(|key| format!("--api-key \"${key}\"")));
-                words.extend(engine.admin_variable().map(|key| format!("--admin-api-key \"${{{key}:?}}\"")));
+                words.push(sglang(&name, engine.token.as_deref(), engine.admin_variable()));
                 if lora_rank.is_some() {
                     words.push("--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into());
                 }
@@ -132,7 +130,7 @@ impl ServerCommand {
         let model = &calls().next()?.model;
         let (name, revision) = rlhf_hub::portable_name(&model.checkpoint, folder);
         let name = quoted(&name);
-        let key = model.engine.token.iter();
+        let key = model.engine.token.as_deref();
 
         let mut words: Vec<String> = vec![];
         match model.engine.kind {
@@ -141,10 +139,7 @@ impl ServerCommand {
                 words.push(format!("vllm serve {name} --max-model-len auto"));
                 words.extend(max_logprobs(calls().map(|call| call.top_k)));
             }
-            EngineKind::Sglang => {
-                words.push(format!("python3 -m sglang.launch_server --model-path {name}"));
-                words.extend(key.map(|key| format!("--api-key \"${key}\"")));
-            }
+            EngineKind::Sglang => words.push(sglang(&name, key, None)),
         }
         words.extend(revision.map(|revision| format!("--revision {}", quoted(&revision))));
         ServerCommand::at(url, &words, model.dtype.or(dtype).unwrap_or(Dtype::Bf16))
@@ -163,6 +158,23 @@ impl ServerCommand {
             lacks_nccl: false,
         })
     }
+}
+
+/// The command that starts SGLang with the keys in these variables. SGLang takes keys only as arguments, so Python adds
+/// them after it has started, where the process list does not show them.
+fn sglang(model: &str, key: Option<&str>, admin_key: Option<&str>) -> String {
+    let keys = [("--api-key", key), ("--admin-api-key", admin_key)].into_iter();
+    let keys = Vec::from_iter(keys.filter_map(|(flag, variable)| Some((flag, variable?))));
+    if keys.is_empty() {
+        return format!("python3 -m sglang.launch_server --model-path {model}");
+    }
+
+    // The shell refuses an empty key, with which the server would be open to all.
+    let exports = String::from_iter(keys.iter().map(|(_, name)| format!("{name}=\"${{{name}:?}}\" ")));
+    let arguments = Vec::from_iter(keys.iter().map(|(flag, name)| format!(r#""{flag}", os.environ["{name}"]"#)));
+    let run = r#"runpy.run_module("sglang.launch_server", run_name="__main__", alter_sys=True)"#;
+    let script = format!("import os, runpy, sys; sys.argv += [{}]; {run}", arguments.join(", "));
+    format!("{exports}python3 -c '{script}' --model-path {model}")
 }
 
 /// vLLM's option for calls that ask for these numbers of likeliest tokens, if its default is too low.

@@ -128,6 +128,9 @@ pub struct Job {
     /// The experiment trackers that the command line feeds, by name. Ranks store them in the resume state.
     #[serde(default)]
     pub trackers: Vec<String>,
+    /// Whether the trackers get prompts and responses.
+    #[serde(default)]
+    pub tracks_samples: bool,
     /// The time that chat templates read, in seconds on the local clock of the run's first start. Ranks use that of rank 0.
     #[serde(default)]
     pub template_time: Option<i64>,

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import distributions
 from pathlib import Path
 from types import MappingProxyType
+from typing import NamedTuple
 
 from ._records import Diagnostic, Error, failure
 
@@ -19,6 +20,13 @@ Params = Arguments | StrPath | Sequence[StrPath]
 NONE: Arguments = MappingProxyType({})
 #: Flags that take a list by repetition, since their values may contain commas.
 REPEATED_FLAGS = ("--stop", "--template-option")
+
+
+class Command(NamedTuple):
+    """A command line, and its standard input. That has the params, since every user can read a command line."""
+
+    words: list[str]
+    stdin: str
 
 
 def executable() -> str:
@@ -61,7 +69,7 @@ def own_paths() -> list[str]:
 
 def arguments(
     verb: str, flags: Arguments, program: StrPath | None = None, params: Params = NONE, more: Arguments = NONE
-) -> list[str]:
+) -> Command:
     """Builds a command line. Flags and params that are `None` keep their defaults."""
     command = [executable(), verb]
     if not isinstance(params, Mapping):
@@ -81,7 +89,9 @@ def arguments(
         path = os.fspath(program)
         # `lr=1.rlhf` alone would be read as a param.
         command += ["--", os.path.join(".", path) if "=" in path else path]
-    return command + [f"{name}={_text(value)}" for name, value in dict(**params, **more).items() if value is not None]
+
+    values = [f"{name}={_text(value)}" for name, value in dict(**params, **more).items() if value is not None]
+    return Command([*command, "@stdin"], json.dumps(values)) if values else Command(command, "")
 
 
 def _text(value: object) -> str:
@@ -92,14 +102,16 @@ def _text(value: object) -> str:
     return json.dumps(value, ensure_ascii=False, default=os.fspath)
 
 
-def capture(command: list[str], stdin: str = "") -> subprocess.CompletedProcess[bytes]:
+def capture(command: Command) -> subprocess.CompletedProcess[bytes]:
     """Runs a short command to its end."""
-    return subprocess.run(command, env=environment(), input=stdin.encode(), capture_output=True, check=False)
+    return subprocess.run(
+        command.words, env=environment(), input=command.stdin.encode(), capture_output=True, check=False
+    )
 
 
-def output(command: list[str], stdin: str = "") -> bytes:
+def output(command: Command) -> bytes:
     """The standard output of a command. Raises `Error` if it fails."""
-    process = capture(command, stdin)
+    process = capture(command)
     if process.returncode != 0:
         raise failure([], process.returncode, process.stderr.decode(errors="replace"))
     return process.stdout

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from ._command import Arguments, Params, StrPath, arguments, output
+from ._command import Arguments, Command, Params, StrPath, arguments, output
 from ._functions import copy_cloudpickle, module_of
 from ._records import Code, refusal
 from ._rows import lines_of
@@ -23,9 +23,7 @@ class Objects:
     def __init__(self) -> None:
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
-    def command(
-        self, verb: str, flags: Arguments, program: StrPath | None, params: Params, more: Arguments
-    ) -> list[str]:
+    def command(self, verb: str, flags: Arguments, program: StrPath | None, params: Params, more: Arguments) -> Command:
         """Builds a command line, with files in place of objects."""
         if isinstance(params, Mapping):
             more = dict(**params, **more)

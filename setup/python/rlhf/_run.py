@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import sys
+import tempfile
 import threading
 from collections import deque
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from queue import SimpleQueue
 from subprocess import DEVNULL, PIPE, Popen
 from typing import final
 
-from ._command import StrPath, environment
+from ._command import Command, StrPath, environment
 from ._notebook import LiveView, is_notebook
 from ._objects import Objects
 from ._records import Diagnostic, Done, Eval, Event, Iteration, Recorded, Saved, failure, parse
@@ -35,7 +36,7 @@ class Run:
     """A run that trains in the background. Iterating yields its events; leaving the loop or a `with` stops it."""
 
     def __init__(
-        self, words: list[str], directory: StrPath | None, *, quiet: bool, objects: Objects | None = None
+        self, command: Command, directory: StrPath | None, *, quiet: bool, objects: Objects | None = None
     ) -> None:
         #: The run directory. Without `out` it is known from the first event of training.
         self.dir = None if directory is None else Path(directory).absolute()
@@ -52,8 +53,13 @@ class Run:
         self._reported = False
         self._view = LiveView() if not quiet and is_notebook() else None
 
-        # A new session keeps the terminal's Ctrl-C from the run: a second signal after ours would discard the save.
-        self._process = Popen(words, env=environment(), stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True)
+        with tempfile.TemporaryFile() as stdin:
+            stdin.write(command.stdin.encode())
+            stdin.seek(0)
+            # A new session keeps the terminal's Ctrl-C from the run: a second signal after ours would discard the save.
+            self._process = Popen(
+                command.words, env=environment(), stdin=stdin, stdout=PIPE, stderr=PIPE, start_new_session=True
+            )
         # The guard stops the run if this process dies without `atexit`, as a notebook's kernel does on a restart.
         guard = f"read _ || kill -TERM -{self._process.pid}"
         self._guard = Popen(guard, shell=True, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, start_new_session=True)

@@ -91,7 +91,7 @@ class RunDir:
         if isinstance(flags.get("thinking"), bool):
             flags["thinking"] = json.dumps(flags["thinking"])
 
-        process = capture(arguments("chat", flags, self.dir), json.dumps(messages))
+        process = capture(arguments("chat", flags, self.dir)._replace(stdin=json.dumps(messages)))
         remarks = process.stderr.decode(errors="replace")
         if process.returncode != 0:
             raise failure([], process.returncode, remarks)

@@ -264,6 +264,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         patience: patience().min(120.0),
         exact: true,
         trackers: vec![],
+        tracks_samples: false,
         template_time: None,
         templates: Default::default(),
         renders_for_scores: true,

@@ -47,8 +47,13 @@ fn rewards_inherit_only_declared_secrets_and_the_users_library_path() {
         assert!(environment.lines().any(|line| line == "LD_LIBRARY_PATH=/mine"), "{source}");
     }
 
-    let (succeeded, stderr) = run(&scene, "python(\"own/fine.py:fine\")");
-    assert!(!succeeded && stderr.contains("[\"JUDGE_KEY\"]"), "{stderr}");
+    // Neither a default nor `otherwise` lets code continue without a variable that it reads.
+    scene.write("own/early.py", "import os\nKEY = os.getenv('JUDGE_KEY')\nfine = len\n");
+    scene.write("own/script", "# needs no $HF_TOKEN\nHF_TOKEN= grade ${JUDGE_KEY:-none}\n");
+    for source in ["python(\"own/fine.py:fine\"", "python(\"own/early.py:fine\"", "command(\"sh own/script\""] {
+        let (succeeded, stderr) = run(&scene, &format!("{source}, otherwise: 0)"));
+        assert!(!succeeded && stderr.contains("R417") && stderr.contains("[\"JUDGE_KEY\"]"), "{stderr}");
+    }
 }
 
 #[test]

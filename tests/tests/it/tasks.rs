@@ -140,6 +140,21 @@ fn slow_unscored_responses_have_no_advantage_in_any_algorithm() {
 }
 
 #[test]
+fn leaks_are_absent_from_runs_of_the_command_and_of_python() {
+    assert_script_passes("tests/tasks/leaks.py", "Local");
+}
+
+#[test]
+fn slow_leaks_are_absent_from_the_jobs_of_every_launcher() {
+    assert_script_passes("tests/tasks/leaks.py", "Launched");
+}
+
+#[test]
+fn slow_trackers_get_samples_on_request() {
+    assert_script_passes("tests/tasks/leaks.py", "Requested");
+}
+
+#[test]
 fn slow_reward_diagnostics_name_failures_constants_and_hidden_variables() {
     assert_script_passes("tests/tasks/rewards.py", "Diagnostics");
 }

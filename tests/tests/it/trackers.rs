@@ -59,7 +59,8 @@ fn slow_every_tracker_holds_the_curves_of_a_resumed_run_once() {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);
     let trackers = "wandb,mlflow,tensorboard,trackio";
-    let mut stderr = train(&scene, &format!("p.rlhf lr=0.002 --out run --iterations 2 --track {trackers}"));
+    let mut stderr =
+        train(&scene, &format!("p.rlhf lr=0.002 --out run --iterations 2 --track {trackers} --track-samples"));
     stderr += &train(&scene, "--resume run");
 
     for tracker in trackers.split(',') {

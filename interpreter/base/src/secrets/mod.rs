@@ -24,7 +24,7 @@ use serde_json::Value;
 pub use known::learn;
 pub use program::{Guess, guesses, learn_declarations, learn_graph, learn_override, learn_param, learn_sealed_choices};
 pub use recognize::is_secret;
-pub use sealed::{is_key_temporary, key_variable};
+pub use sealed::{is_key_temporary, key_file, key_variable};
 pub use value::Secret;
 
 /// The text that is shown in place of a secret.
@@ -97,11 +97,12 @@ pub fn is_same_setting(param: &Param, stored: &str, given: &str) -> bool {
 
 /// Encrypts the secrets in a text that is stored.
 pub fn seal(text: &str) -> String {
-    replace_ranges(
-        text,
-        find_all(text),
-        |secret| if is_sealed(secret) { secret.into() } else { sealed::encrypt(secret) },
-    )
+    replace_ranges(text, find_all(text), seal_whole)
+}
+
+/// Encrypts a text, whether or not it is known to be a secret.
+pub fn seal_whole(secret: &str) -> String {
+    if is_sealed(secret) { secret.into() } else { sealed::encrypt(secret) }
 }
 
 /// The inverse of [`seal`]. Secrets that were sealed with another key stay so.
@@ -114,6 +115,11 @@ pub fn unseal(text: &str) -> String {
         }
         secret
     })
+}
+
+/// [`unseal`] that does not record the values as secrets, for what [`seal_whole`] may have sealed as a precaution.
+pub fn unseal_argument(word: &str) -> String {
+    replace_ranges(word, sealed::find(word), |sealed| sealed::decrypt(sealed).unwrap_or_else(|| sealed.into()))
 }
 
 /// Whether a text holds a sealed secret.

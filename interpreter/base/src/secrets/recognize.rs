@@ -39,10 +39,28 @@ const EPISODE_KEY_PREFIX: &str = "sk-rlhf-";
 /// The length from which a text is unlikely to occur by chance.
 pub(super) const MIN_KEY_BYTES: usize = 8;
 
-/// Whether an environment variable holds a secret, by its name or by credentials in its value.
+/// Whether an environment variable holds a secret: it has credentials in a URL, or the name of a secret and a value that
+/// is no plain setting, as that of `PASS_THRESHOLD=0.9` is.
 pub fn is_secret(name: &str, value: &str) -> bool {
     let mut urls = value.split_whitespace().flat_map(Url::parse);
-    is_secret_name(name) || urls.any(|url| url.password().is_some() || !url.username().is_empty())
+    is_secret_name(name) && !is_setting(name, value)
+        || urls.any(|url| url.password().is_some() || !url.username().is_empty())
+}
+
+/// Whether a variable with the name of a secret has a harmless value. No type can declare a variable secret, so this also
+/// suspects values that would pass in a param: the weak password in `DB_PASS=hunter`, and long texts such as certificates.
+fn is_setting(name: &str, value: &str) -> bool {
+    const MAX_SETTING_BYTES: usize = 20;
+    if is_secret_value(name, value) || name == "SSH_AUTH_SOCK" {
+        return false;
+    }
+
+    let is_path = value.starts_with(['/', '.', '~']) || is_relative_path(value);
+    let may_be_weak_secret = ends_in_secret_word(name) && !is_qualified(name);
+    value.is_empty()
+        || is_placeholder(value)
+        || value.parse::<f64>().is_ok()
+        || !may_be_weak_secret && (is_path || value.len() <= MAX_SETTING_BYTES)
 }
 
 pub(super) fn is_secret_name(name: &str) -> bool {
@@ -60,22 +78,28 @@ pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
             && !is_placeholder(value);
     }
 
-    let is_qualifier = |word: &str| QUALIFIERS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
-    // Names such as `answer_key` and `eos_token` denote no secret.
-    let second_last_word = name.rsplit(['_', '-']).nth(1);
-    if !is_secret_name(name) || second_last_word.is_some_and(is_qualifier) {
+    if !is_secret_name(name) || is_qualified(name) {
         return false;
     }
 
     // The last word of `token_count` or `first_pass_model` says what it holds. That of `API_KEY_PROD` does not, so the
     // value decides.
-    let last_word = name.rsplit(|c: char| !c.is_ascii_alphabetic()).find(|word| !word.is_empty());
     let has_unambiguous_part = name.match_indices(['_', '-']).any(|(end, _)| is_unambiguous(&name[..end]))
         || name.to_ascii_uppercase().contains("SECRET");
     let is_other_noun = !has_unambiguous_part
-        && !last_word.is_some_and(is_secret_name)
+        && !ends_in_secret_word(name)
         && (value.parse::<i64>().is_ok() || is_relative_path(value));
     looks_like_a_key(value) && !is_fraction(value) && !is_other_noun
+}
+
+/// Whether a name is like `answer_key` and `eos_token`, which denote no secret.
+fn is_qualified(name: &str) -> bool {
+    let second_last_word = name.rsplit(['_', '-']).nth(1);
+    second_last_word.is_some_and(|word| QUALIFIERS.split(' ').any(|known| known.eq_ignore_ascii_case(word)))
+}
+
+fn ends_in_secret_word(name: &str) -> bool {
+    name.rsplit(|c: char| !c.is_ascii_alphabetic()).find(|word| !word.is_empty()).is_some_and(is_secret_name)
 }
 
 /// Whether a text is a measurement such as `0.3333333`, `1.25e-07`, `1024/4096` or `33.33333%`.

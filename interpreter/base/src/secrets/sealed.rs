@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use base64::Engine;
@@ -15,7 +15,7 @@ use crate::{disk, untrusted};
 /// A sealed secret is `~sealed~BASE64~`, which URLs, JSON and programs take as it is.
 pub(super) const PREFIX: &str = "~sealed~";
 
-/// The variable in which a rank gets the key of the process that wrote its job.
+/// The variable in which a rank, or a job on a cluster, gets the key of the process that started it.
 const KEY_VARIABLE: &str = "RLHF_SEALING_KEY";
 
 static KEY: OnceLock<String> = OnceLock::new();
@@ -25,10 +25,14 @@ pub fn key_variable() -> Option<(&'static str, &'static str)> {
     Some((KEY_VARIABLE, KEY.get()?))
 }
 
+/// The file with the user's key, if there is one.
+pub fn key_file() -> Option<PathBuf> {
+    Some(disk::cache("secrets")?.join("key")).filter(|file| file.is_file())
+}
+
 /// Whether this process has sealed something with a key that no later one will have.
 pub fn is_key_temporary() -> bool {
-    let is_stored = || disk::cache("secrets").is_some_and(|folder| folder.join("key").is_file());
-    KEY.get().is_some() && std::env::var_os(KEY_VARIABLE).is_none() && !is_stored()
+    KEY.get().is_some() && std::env::var_os(KEY_VARIABLE).is_none() && key_file().is_none()
 }
 
 /// Seals a secret. The nonce derives from the secret, so that equal secrets are stored alike.

@@ -33,7 +33,22 @@ fn is_secret_tells_credentials_from_settings() {
         "npm_token2",
         "MYSQL_PWD",
     ] {
-        assert!(is_secret(name, "x"), "{name}");
+        assert!(is_secret(name, "hunter"), "{name}");
+    }
+    for (name, value, expected) in [
+        ("PASS_THRESHOLD", "0.9", false),
+        ("PASS_MODE", "strict", false),
+        ("FIRST_PASS", "1", false),
+        ("USE_AUTH", "true", false),
+        ("ANSWER_KEY", "solution", false),
+        ("STOP_TOKEN", "</answer>", false),
+        ("KEY_FILE", "/data/of/the/grader/keys.json", false),
+        ("DB_PASSWORD", "1234", true),
+        ("KEY_OF_JUDGE", "a8Fk20xQ", true),
+        ("ID_TOKEN", "eyJhbGciOiJIUzI1NiJ9.e30.a8Fk20xQ", true),
+        ("CREDENTIALS_JSON", r#"{"type": "service_account"}"#, true),
+    ] {
+        assert_eq!(is_secret(name, value), expected, "{name}");
     }
     for name in ["PATH", "PWD", "MAX_TOKENS", "TOKENIZERS_PARALLELISM", "GIT_AUTHOR_NAME", "HF_ENDPOINT"] {
         assert!(!is_secret(name, "http://localhost/a"), "{name}");

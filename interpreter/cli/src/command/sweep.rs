@@ -124,6 +124,7 @@ fn options(args: &args::Sweep, mode: Mode) -> RunOptions {
         threads: args.threads,
         placement: args.plan.options(),
         track: args.track.clone(),
+        track_samples: args.track_samples,
         no_save: args.no_save,
         keep: args.keep,
         keep_best: args.keep_best.clone(),

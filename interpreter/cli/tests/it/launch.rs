@@ -380,6 +380,34 @@ fn launch_forwards_settings_by_value_and_secrets_by_name() {
 }
 
 #[test]
+fn launch_seals_the_texts_of_an_unknown_program_and_refuses_secrets_in_options() {
+    let scene = served();
+    let ran = launch(&scene, "kubernetes /data/p.rlhf licence=hush lr=1e-5 --image a");
+    assert_contains(&ran.out, &["\"licence=~sealed~", "\"lr=1e-5\""]);
+    assert_contains(&ran.err, &["RLHF_SEALING_KEY", "kubectl create secret"]);
+
+    for options in ["--gpus 1 --servers 1 --server-options=--api-key=hush", "-- --export=ALL,DB_PASSWORD=hush"] {
+        let ran = launch(&scene, &format!("slurm served.rlhf --print {options}"));
+        assert_eq!((ran.code, ran.out.as_str()), (2, ""));
+        assert!(ran.err.contains("secret") && !ran.err.contains("hush"), "{}", ran.err);
+    }
+}
+
+#[test]
+fn sglang_gets_its_keys_outside_the_command_line() {
+    let scene = served();
+    scene.write("served.rlhf", &scene.read("served.rlhf").replace("vllm(", "sglang("));
+    let server = "import sys\nprint('secret' in str(sys.orig_argv), *sys.argv[-4:])\n";
+    scene.write("sglang/launch_server.py", server);
+    let script = launch(&scene, "slurm served.rlhf --gpus 1 --servers 1 --no-save --print").out;
+
+    let slurm = "export KEY=secret\nsrun() { \"${@:4}\"; }\nexec() { wait; }\n";
+    let mut bash = std::process::Command::new("bash");
+    let ran = ran(bash.args(["-c", &format!("{slurm}{script}")]).output().expect("bash starts"));
+    assert_eq!(ran.out, "False --api-key secret --admin-api-key secret\n", "{}", ran.err);
+}
+
+#[test]
 fn slurm_refuses_a_program_name_with_a_newline() {
     let scene = Scene::scripted();
     scene.write("a\nb.rlhf", PROGRAM);

@@ -39,21 +39,23 @@ def main(build: str) -> None:
                     f"downloading libtorch {VERSION} ({size}, once) into {folder}; no Python package changes",
                     file=sys.stderr,
                 )
-                install(folder, requirements(build))
+                install(folder, build)
     print(folder / "torch")
 
 
-def requirements(build: str) -> list[str]:
+def requirements(build: str, work: str) -> list[str]:
     if build == "small":
         return ["--no-deps", f"torch=={VERSION}", *SMALL]
     if build == "cu130":
         return [f"torch=={VERSION}"]
 
+    # A mirror's URL may hold a password, so it goes into a file in the private folder, and not on the command line.
     index = os.environ.get("RLHF_TORCH_INDEX") or TORCH_INDEX
-    return ["--extra-index-url", f"{index.rstrip('/')}/{build}", f"torch=={VERSION}+{build}"]
+    Path(work, "index.txt").write_text(f"--extra-index-url {index.rstrip('/')}/{build}\n")
+    return ["--requirement", f"{work}/index.txt", f"torch=={VERSION}+{build}"]
 
 
-def install(folder: Path, packages: list[str]) -> None:
+def install(folder: Path, build: str) -> None:
     """Installs into a temporary folder and renames it, so that an interrupted download is never used."""
     for leftover in folder.parent.glob(f"partial-{os.uname().nodename}.*"):
         shutil.rmtree(leftover, ignore_errors=True)
@@ -70,7 +72,10 @@ def install(folder: Path, packages: list[str]) -> None:
         # libtorch is the same for every Python, and the newest may have no wheel.
         options = ["--quiet", "--target", f"{work}/packages", "--python-version", "3.11", "--only-binary", ":all:"]
         subprocess.run(
-            [*installer(work), *options, *packages], env=os.environ | overrides, stdout=sys.stderr, check=True
+            [*installer(work), *options, *requirements(build, work)],
+            env=os.environ | overrides,
+            stdout=sys.stderr,
+            check=True,
         )
 
         try:

@@ -28,6 +28,8 @@ pub struct RunOptions {
     pub placement: PlacementOptions,
     /// Experiment trackers: `wandb`, `mlflow`, `tensorboard`, `trackio`. `none` drops those of a resumed run.
     pub track: Vec<String>,
+    /// Also sends prompts and responses to the trackers. A resumed run remembers it, unless `track` is given again.
+    pub track_samples: bool,
     /// Writes metrics and samples, but no model and no resume state.
     pub no_save: bool,
     /// Runs only this rank of the plan, against fake peers, to measure its memory and its work. Its metrics are meaningless, and its
@@ -89,6 +91,7 @@ impl RunOptions {
                 self.track.iter().any(|name| name == "none") && !job.trackers.is_empty(),
                 "trackers are named too",
             ),
+            ("--track-samples", self.track_samples && job.trackers.is_empty(), "`--track` names no tracker"),
             ("--push-every-save", self.push_every_save && self.push.is_none(), "`--push` names no repository"),
         ];
 

@@ -172,7 +172,7 @@ impl<'a> Reporter<'a> {
         match warning.known_code() {
             _ if self.progress.as_ref().is_some_and(|progress| progress.covers(warning)) => false,
             Some(code @ (Code::TooFewRows | Code::UnseenMedia)) => self.row_warnings.insert((code, warning.span())),
-            Some(Code::ThoughtScored | Code::HiddenVariable) => self.reward_warnings.insert(warning.message.clone()),
+            Some(Code::ThoughtScored) => self.reward_warnings.insert(warning.message.clone()),
             // Ranks do not see the program's comments, so `allow` is applied here.
             Some(code) if RowReview::CODES.contains(&code) => !self.is_allowed(warning),
             Some(

@@ -313,7 +313,7 @@ fn check(
     if program.texts().any(|text| secrets::is_sealed(text)) {
         return Err(Error::usage(
             format!("`{}` or its params hold a sealed secret that cannot be read here", program.name),
-            "give the run's original command again, with `--continue --out DIR`; only `--resume` by the same user unseals a secret",
+            "give the run's original command again, with `--continue --out DIR`; a job of `rlhf launch` needs the submitter's `secrets/key` in its cache, or in RLHF_SEALING_KEY",
         ));
     }
 

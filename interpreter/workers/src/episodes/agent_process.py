@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 from ..process.archive import exec_interpreter, startup_input
 from ..process.failures import MAX_MESSAGE, InterfaceError, exception_chain, failure
-from ..process.hidden_variables import hidden_reads, take_hidden_reads
+from ..process.hidden_variables import hidden_reads
 from ..process.protocol import Failure, Json
 from ..process.seeding import isolate_package_imports, seed_generators
 from ..process.termination import KILL_TIMEOUT, Termination, kill_remaining_processes, reap_children, terminate_group
@@ -118,8 +118,7 @@ class AgentProcess:
         if is_function and output.count(b"\n") == 2:
             hidden, late_imports, _ = output.decode(errors="replace").split("\n")
             self.late_imports = late_imports.split()
-            for name in hidden.split():
-                hidden_reads.setdefault(name, False)
+            hidden_reads.update(hidden.split())
         return code, last_line(output), self.last_errors.decode(errors="replace").strip()
 
     def log_errors(self) -> None:
@@ -206,7 +205,7 @@ def run_function(target: Target, preloaded: Preloaded | None) -> NoReturn:
         termination.exit_if_requested()
 
         late_imports = preloaded.late_imports() if preloaded else []
-        lines = [" ".join(take_hidden_reads()), " ".join(late_imports), json.dumps(result)]
+        lines = [" ".join(sorted(hidden_reads)), " ".join(late_imports), json.dumps(result)]
         os.write(output, "\n".join(lines).encode())
     os._exit(code)
 

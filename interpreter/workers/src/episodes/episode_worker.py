@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 from ..process.failures import check_signals, failure, received_signals, survive_job_signals
 from ..process.guard import become_subreaper
-from ..process.hidden_variables import take_hidden_reads
+from ..process.hidden_variables import hidden_reads
 from ..process.images import as_data_uri, as_pillow_image, load_with_images, truncated
 from ..process.seeding import seed_generators
 from ..process.termination import kill_remaining_processes
@@ -75,10 +75,10 @@ def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
             if os.getpid() != worker_pid:  # A tool has forked, and this is its child.
                 break
             check_signals()
-            send(channel, reply | {"hidden": take_hidden_reads()})
+            send(channel, reply | {"hidden": sorted(hidden_reads)})
     except BaseException as raised:  # noqa: BLE001
         if os.getpid() == worker_pid:
-            send(channel, {"error": failure(raised, target["file"]), "hidden": take_hidden_reads()})
+            send(channel, {"error": failure(raised, target["file"]), "hidden": sorted(hidden_reads)})
     finally:
         try:
             if os.getpid() == worker_pid:

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{PULSE, advance, is_cancelled, is_stopping};
+use rlhf_graph::Reward;
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_graph::{Reward, RewardSource};
 use rlhf_image::{reference, store};
 use rlhf_text::tool_calls::ToolCall;
 use serde::{Deserialize, Serialize};
@@ -129,12 +129,6 @@ impl Environment {
     /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder.
     pub fn start(declared: &Reward, rewards: RewardUse, base: &Path, python: &Python) -> Result<Environment> {
         let (supervisor, reply) = Supervisor::start(declared, rewards, base, python)?;
-        hidden_variables::warn(declared, &reply.hidden);
-        if let RewardSource::Command { command, .. } = &declared.source {
-            let folder = command_folder(declared, base);
-            hidden_variables::warn(declared, &hidden_variables::in_command(command, folder, declared));
-        }
-
         Ok(Environment {
             declared: declared.clone(),
             tools: reply.tools,
@@ -241,7 +235,7 @@ impl Environment {
                 Ok(None) if remaining.is_zero() => return Ok(results),
                 Ok(None) => {}
                 Ok(Some(mut reply)) => {
-                    hidden_variables::warn(&self.declared, &reply.hidden);
+                    hidden_variables::refuse(&self.declared, &reply.hidden)?;
                     if let Some(failure) = &mut reply.error
                         && self.installation.is_broken(&reply.stderr)
                     {

@@ -19,10 +19,10 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..process.archive import exec_interpreter, startup_input
+from ..process.archive import exec_interpreter, settings, startup_input
 from ..process.failures import InterfaceError, exit_cause, failure, survive_job_signals
 from ..process.guard import POLL_INTERVAL, descendants, guard
-from ..process.hidden_variables import watch_hidden_variables
+from ..process.hidden_variables import hidden_reads, watch_hidden_variables
 from ..process.import_log import log_imports
 from ..process.seeding import seed_generators
 from ..process.termination import Orphans
@@ -273,8 +273,8 @@ def complete_messages(received: bytearray, chunk: bytes) -> list[Any]:
 
 
 def main() -> None:
-    """Arguments: the `Target` as JSON, then any roles that `exec_interpreter` has added."""
-    target: Target = json.loads(sys.argv[1])
+    """Arguments: the user's file, then any roles that `exec_interpreter` has added."""
+    target: Target = settings()
     roles = sys.argv[2:]
     watch_hidden_variables(target["file"])
     if "agent" in roles:
@@ -298,7 +298,7 @@ def main() -> None:
         if not target["url"]:
             source = preload(target) if target["is_agent"] else load_environment(target)
     except BaseException as raised:  # noqa: BLE001
-        send(channel, {"error": failure(raised, target["file"])})
+        send(channel, {"error": failure(raised, target["file"]), "hidden": sorted(hidden_reads)})
         return
 
     # A garbage collection in a worker would copy every page that it shares with this process.

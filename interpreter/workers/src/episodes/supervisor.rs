@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::process::guard::{GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
-use crate::process::{UserCode, command_folder};
+use crate::process::{UserCode, command_folder, hidden_variables};
 use crate::python::package::EntryPoint;
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
@@ -38,7 +38,7 @@ pub(super) struct WorkerReply {
     pub closes: bool,
     pub schemas: Vec<Json>,
     pub warnings: Vec<Warning>,
-    /// The hidden variables that the user's code has read since the last reply.
+    /// The hidden variables that the user's code has read.
     pub hidden: Vec<String>,
     #[serde(flatten)]
     pub outcome: StepResult,
@@ -106,6 +106,7 @@ impl Supervisor {
                 (Code::RewardUnresolvable, *span, "`rlhf doc env` describes the kinds of environment")
             }
             RewardSource::Command { command, span } => {
+                hidden_variables::check_command(env, command, *span, command_folder(env, base))?;
                 target["command"] = json!(command);
                 target["folder"] = json!(command_folder(env, base));
                 (Code::RewardUnresolvable, *span, "`rlhf doc agent` describes agents")
@@ -133,6 +134,7 @@ impl Supervisor {
             let what = format!("no answer within {} s", python.start.as_secs());
             return Err(start_error(Failure::plain(what)));
         };
+        hidden_variables::refuse(env, &reply.hidden)?;
         if let Some(failure) = reply.error {
             return Err(start_error(failure));
         }
@@ -142,8 +144,7 @@ impl Supervisor {
 
     fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
         let mut command = Command::new(&python.executable);
-        let package = EntryPoint::Supervisor.prepare(command.arg("-u"));
-        command.arg(target.to_string());
+        let package = EntryPoint::Supervisor.prepare(command.arg("-u"), target);
         let log = Log::open(python.log.as_deref());
         let (process, socket, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
 

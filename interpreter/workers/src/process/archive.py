@@ -1,5 +1,6 @@
 """The archive from which this package was imported, by `python/importer.py`."""
 
+import json
 import os
 import sys
 from typing import Any, Literal, NoReturn
@@ -10,6 +11,11 @@ IMPORTER: Any = __spec__.loader
 def shipped_source(module: str) -> str:
     """The source of a module such as `std.maths`."""
     return str(IMPORTER.files[module])
+
+
+def settings() -> Any:
+    """The settings of this process, which may hold secrets."""
+    return json.loads(IMPORTER.files["settings.json"])
 
 
 def startup_input() -> bytes:

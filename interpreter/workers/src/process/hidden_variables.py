@@ -6,8 +6,8 @@ import time
 from types import FrameType
 from typing import Any
 
-# Whether each hidden variable that was read has been reported.
-hidden_reads: dict[str, bool] = {}
+# The hidden variables that were read. The first reply that lists one stops the run.
+hidden_reads: set[str] = set()
 
 
 def watch_hidden_variables(target: str) -> None:
@@ -25,17 +25,10 @@ def watch_hidden_variables(target: str) -> None:
             return read(variables, key)
         except KeyError:
             if os.fsdecode(key) in hidden and is_read_by_user(sys._getframe(1), target, started):
-                hidden_reads.setdefault(os.fsdecode(key), False)
+                hidden_reads.add(os.fsdecode(key))
             raise
 
     environment.__getitem__ = watched
-
-
-def take_hidden_reads() -> list[str]:
-    """The hidden variables that were first read since the previous call."""
-    names = [name for name, is_reported in list(hidden_reads.items()) if not is_reported]
-    hidden_reads.update(dict.fromkeys(names, True))
-    return names
 
 
 def is_read_by_user(frame: FrameType, target: str, started: float) -> bool:
@@ -44,6 +37,9 @@ def is_read_by_user(frame: FrameType, target: str, started: float) -> bool:
     Packages look for tokens that they do not need, and a response's code must not prompt anyone to reveal one.
     """
     while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
+        # Code that removes a variable does not need it.
+        if frame.f_code.co_name == "pop":
+            return False
         frame = frame.f_back
 
     file = frame.f_code.co_filename

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use serde_json::Value as Json;
+
 use super::Script;
 
 /// Files as pairs of a path and a source.
@@ -68,19 +70,25 @@ pub(crate) enum EntryPoint {
 
 impl EntryPoint {
     /// Makes a Python command run this module. Returns the text with which its standard input must begin.
+    ///
+    /// The module's `settings` travel in the archive. They may hold secrets, and every user can read a command line.
     #[must_use]
-    pub(crate) fn prepare(self, command: &mut Command) -> String {
+    pub(crate) fn prepare(self, command: &mut Command, settings: &Json) -> String {
         let (module, files) = match self {
             EntryPoint::RewardWorker => ("reward.driver", REWARD),
             EntryPoint::RewardCommand => ("reward.command", REWARD),
             EntryPoint::Supervisor => ("episodes.supervisor", EPISODES),
         };
 
-        // Paths and sources alternate. Python allows no NUL in a source.
-        let files = COMMON.iter().chain(files).chain(rlhf_stdlib::PYTHON_MODULES);
-        let archive = Vec::from_iter(files.flat_map(|&(path, source)| [path, source])).join("\0");
+        // Paths and sources alternate. Python allows no NUL in a source, and JSON escapes it.
+        let json = settings.to_string();
+        let files = COMMON.iter().chain(files).chain(rlhf_stdlib::PYTHON_MODULES).copied();
+        let files = files.chain([("settings.json", &*json)]);
+        let archive = Vec::from_iter(files.flat_map(|(path, source)| [path, source])).join("\0");
 
         command.args(IMPORTER.arguments()).arg(module).arg(archive.len().to_string());
+        // The user's file identifies the process in `ps`.
+        command.args(settings["file"].as_str());
         [IMPORTER.0, &archive].concat()
     }
 }

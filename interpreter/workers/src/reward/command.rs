@@ -152,7 +152,7 @@ impl RewardCommand {
 
         // A Python wrapper, `command.py`, starts the program, so that its whole process tree can be killed.
         let mut command = Command::new(&self.python);
-        let input = EntryPoint::RewardCommand.prepare(command.args(["-I", "-S"])) + &input;
+        let input = EntryPoint::RewardCommand.prepare(command.args(["-I", "-S"]), &Json::Null) + &input;
         command
             .arg(std::process::id().to_string())
             .arg(std::env::var_os("LC_CTYPE").unwrap_or_default())

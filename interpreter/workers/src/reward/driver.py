@@ -1,7 +1,7 @@
 """A reward worker: serves one function of the user's file, with a JSON line per request and per reply.
 
-Arguments: the interpreter's pid, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
-of the declared arguments. Standard input is a socket.
+Its settings are the target of `import_code`, with the interpreter's pid as `parent`, the declared `result` (float, int, bool or
+text), and the names of the declared `params`. Standard input is a socket.
 """
 
 import functools
@@ -15,10 +15,11 @@ import traceback
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from ..process.archive import settings
 from ..process.failures import InterfaceError, check_signals, failure, received_signals, survive_job_signals
 from ..process.gpu import uses_gpu
 from ..process.guard import guard
-from ..process.hidden_variables import take_hidden_reads, watch_hidden_variables
+from ..process.hidden_variables import hidden_reads, watch_hidden_variables
 from ..process.images import as_pillow_image, load_with_images
 from ..process.import_log import log_imports
 from ..process.seeding import isolate_imports, seed_generators
@@ -80,8 +81,8 @@ class Worker:
         self.uses_gpu = False
 
     def reply(self, message: dict[str, Any]) -> None:
+        message["hidden"] = sorted(hidden_reads)
         if "id" in message:
-            message["hidden"] = take_hidden_reads()
             self.uses_gpu = self.uses_gpu or (self.shares_gpu and uses_gpu())
             message["uses_gpu"] = self.uses_gpu
         text = json.dumps(message, allow_nan=False, ensure_ascii=False)
@@ -223,13 +224,14 @@ def load(target: dict[str, Any], declared: list[str]) -> Any:
 
 
 def main() -> None:
-    parent, target, kind, declared = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3], sys.argv[4:]
+    target = settings()
+    declared = target["params"]
     path = target["file"]
     channel = take_socket()
-    guard(int(parent), channel.fileno())
+    guard(target["parent"], channel.fileno())
     survive_job_signals()
     sys.argv = [path]
-    worker = Worker(channel, path, ResultType(kind, target["accepts_none"]), target["shares_gpu"], target["reward"])
+    worker = Worker(channel, path, ResultType(target["result"], target["accepts_none"]), target["shares_gpu"], target["reward"])
     seed_generators(0)
     watch_hidden_variables(path)
     log_imports(target["import_log"])

@@ -154,7 +154,7 @@ impl RewardWorkers {
             }
             RewardSource::Command { command, span } => {
                 let base = command_folder(reward, base);
-                hidden_variables::warn(reward, &hidden_variables::in_command(command, base, reward));
+                hidden_variables::check_command(reward, command, *span, base)?;
                 Source::Command(command::RewardCommand::find(command, *span, base, python)?)
             }
             RewardSource::Http { url, headers, judge, .. } => {

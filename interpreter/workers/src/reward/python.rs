@@ -195,7 +195,7 @@ impl Workers {
         };
 
         let context = &context.select(&Vec::from_iter(0..calls.len()));
-        let answers = worker.ask(calls, context, limit(reward), reward.workers);
+        let answers = worker.ask(calls, context, limit(reward), reward.workers)?;
         if worker.alive() {
             *slot = Some(worker);
         }
@@ -231,7 +231,8 @@ impl Workers {
                 *slot = Some(worker);
                 break;
             };
-            let mut answers = worker.ask(call, &queue.context.select(&[i]), limit(reward), None);
+            let answers = worker.ask(call, &queue.context.select(&[i]), limit(reward), None);
+            let mut answers = answers.inspect_err(|_| queue.stop.store(true, Ordering::Relaxed))?;
             self.uses_gpu.fetch_or(worker.uses_gpu, Ordering::Relaxed);
             self.has_answered.store(true, Ordering::Release);
 

@@ -70,6 +70,8 @@ struct Handshake {
     error: Option<Failure>,
     /// The functions that exist, if the named one does not.
     missing: Option<Vec<String>>,
+    /// The hidden variables that the import has read.
+    hidden: Vec<String>,
 }
 
 /// A request with some calls. Only replies with the same `id` belong to it.
@@ -87,7 +89,7 @@ struct Reply {
     id: u64,
     /// A failure of all calls.
     error: Option<Failure>,
-    /// The hidden variables that the user's code has read since the last reply.
+    /// The hidden variables that the user's code has read.
     #[serde(default)]
     hidden: Vec<String>,
     #[serde(default)]
@@ -129,13 +131,15 @@ impl Worker {
         code["reward"] = reward.name.as_str().into();
         code["messages"] = reward.options.messages.into();
         code["shares_gpu"] = gpu::is_shared().into();
+        code["parent"] = std::process::id().into();
+        code["result"] = reward.result.name().into();
+        code["params"] = params.as_slice().into();
 
         let mut command = Command::new(python);
         if target.is_shipped {
             crate::python::isolate(&mut command);
         }
-        let package = EntryPoint::RewardWorker.prepare(command.arg("-u"));
-        command.arg(std::process::id().to_string()).args([&code.to_string(), reward.result.name()]).args(&params);
+        let package = EntryPoint::RewardWorker.prepare(command.arg("-u"), &code);
         let started = GuardedProcess::connect(command, &reward.secrets, target.log.clone());
         let (process, socket, tail) = started.map_err(|e| {
             let message = format!("`{}` cannot be started: {e}", python.display());
@@ -165,6 +169,7 @@ impl Worker {
             .map_err(|error| not_imported(worker.channel_failure(error, limit)))?;
         let handshake: Handshake = worker.receive(deadline, limit).map_err(not_imported)?;
 
+        hidden_variables::refuse(reward, &handshake.hidden)?;
         if let Some(failure) = handshake.error {
             return Err(not_imported(failure));
         }
@@ -193,7 +198,7 @@ impl Worker {
         run: &RunContext,
         limit: Option<Duration>,
         concurrency: Option<usize>,
-    ) -> Vec<CallResults> {
+    ) -> rlhf_base::Result<Vec<CallResults>> {
         self.request_id += 1;
         let request = WorkerRequest {
             id: self.request_id,
@@ -219,7 +224,7 @@ impl Worker {
                         self.uses_gpu = true;
                         warn_of_late_gpu_use(&self.reward);
                     }
-                    hidden_variables::warn(&self.reward, &hidden);
+                    hidden_variables::refuse(&self.reward, &hidden)?;
                     failure = error;
                     let end = answer.at + answer.results.len();
                     if let Some(answered) = is_pending.get_mut(answer.at..end)
@@ -238,7 +243,7 @@ impl Worker {
             failure.is_shared = pending.clone().count() > 1;
             answers.extend(pending.map(|(i, _)| CallResults::failed(i, 1, &failure)));
         }
-        answers
+        Ok(answers)
     }
 
     /// Whether another call can be made.

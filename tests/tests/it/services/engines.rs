@@ -231,7 +231,11 @@ fn missing_admin_key_is_named_before_any_weights_are_sent() {
     let (url, _) = start(&scene.path("model"), Flaw::NoAdminKey);
     write_program(&scene, GRPO, &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"));
     assert_says(&run(&scene, &["p.rlhf"]), 1, &["R408", "continue_generation", "--admin-api-key"]);
-    assert_says(&rlhf(&scene, &["check", "p.rlhf"], &[]), 0, &["sglang.launch_server", "--admin-api-key \"${KEY:?}\""]);
+    assert_says(
+        &rlhf(&scene, &["check", "p.rlhf"], &[]),
+        0,
+        &["sglang.launch_server", "\"--admin-api-key\", os.environ[\"KEY\"]"],
+    );
 }
 
 #[test]

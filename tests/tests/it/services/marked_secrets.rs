@@ -16,7 +16,7 @@ param licence: secret = "defaultMARKED"
 data sums = jsonl("sums.jsonl") { question: text }
 model policy = causal("./model", optim: adamw(1e-5))
 reward own(t: text) -> float = python("own.py:own", env: ["KEY", "GRADER"], args: { db: db, licence: licence, key: api_key, dsn: dsn, password: "MARKED7", url: "wss://h/?sig=MARKED-query" })
-reward other(t: text) -> float = command("sh -c 'echo $1 >&2; sed s/.*/1/' --api-key MARKED-flag")
+reward other(t: text) -> float = command("sh -c 'echo $GRADER >&2; sed s/.*/1/'", env: ["GRADER"])
 env game() = python("own.py:Game", turns: 2, env: ["KEY"], args: { db: db }, workers: 1)
 step over sums[B: 1], iterations: 3 {
   roll = generate(policy, chat(question), with: game())[G: 2, T: ..8]
@@ -130,7 +130,11 @@ fn slow_uploads_and_trackers_hold_no_secret() {
     ];
 
     scene.write("failure", "raise");
-    assert_says(&run_without_leaks(&scene, &format!("{RUN} --track wandb,mlflow,tensorboard,trackio"), &local), 1, &[]);
+    assert_says(
+        &run_without_leaks(&scene, &format!("{RUN} --track wandb,mlflow,tensorboard,trackio --track-samples"), &local),
+        1,
+        &[],
+    );
 
     assert_says(&with_hub(&["push", "run", "me/tiny"]), 0, &[]);
     scene.write("commit", &hub.lock().unwrap().commits.concat());

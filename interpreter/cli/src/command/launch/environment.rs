@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_base::secrets::is_secret;
+use rlhf_base::secrets::{is_secret, mask};
 use rlhf_lang::graph::Graph;
 
 use crate::args::Run;
@@ -66,7 +66,8 @@ impl Environment {
 
         let mut environment = Environment::default();
         for (name, value) in variables.filter(|(_, value)| !value.is_empty()) {
-            if program_secrets.contains(&name.as_str()) || is_needed(&name) && is_secret(&name, &value) {
+            let holds_secret = is_secret(&name, &value) || mask(&value) != value;
+            if program_secrets.contains(&name.as_str()) || is_needed(&name) && holds_secret {
                 environment.secrets.push(name);
             } else if is_needed(&name) {
                 environment.settings.insert(name, value);

@@ -1,6 +1,8 @@
 //! `rlhf launch kubernetes`: the manifest of an indexed job and of the service that names its pods.
 
+use rlhf_base::secrets;
 use rlhf_driver::Result;
+use rlhf_driver::shell::quoted;
 use rlhf_lang::graph::Engine;
 
 use super::environment::Environment;
@@ -70,15 +72,26 @@ pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
         }
     }
 
-    if !environment.secrets.is_empty() {
-        let names = environment.secrets.join("|");
+    if let Some(variables) = secret_variables(job, &environment) {
         let secret = name(&job.name);
         output::err(&format!(
             "secrets are not in the manifest; this gives them to the pods:\n  \
-             env | grep -E '^({names})=' | kubectl create secret generic {secret} --from-env-file=/dev/stdin\n"
+             {variables} | kubectl create secret generic {secret} --from-env-file=/dev/stdin\n"
         ));
     }
     Ok(0)
+}
+
+/// Returns a shell command that prints the job's secret variables, and the key of its sealed arguments.
+fn secret_variables(job: &ClusterJob, environment: &Environment) -> Option<String> {
+    let names = environment.secrets.join("|");
+    let listed = (!names.is_empty()).then(|| format!("env | grep -E '^({names})='"));
+    let is_sealed = job.words.iter().any(|word| secrets::is_sealed(word));
+    let Some((variable, _)) = secrets::key_variable().filter(|_| is_sealed) else { return listed };
+
+    let file = quoted(&secrets::key_file().unwrap_or_default().to_string_lossy());
+    let key = format!("echo \"{variable}=${{{variable}:-$(cat {file})}}\"");
+    Some(listed.map_or(key.clone(), |listed| format!("({listed}; {key})")))
 }
 
 fn manifest(

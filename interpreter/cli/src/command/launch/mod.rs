@@ -56,18 +56,10 @@ pub fn launch(args: &Launch) -> Result<u8> {
         // The `--` before the options is dropped too.
         words.truncate(words.len() - args.options.len() - 1);
     }
-    let job = describe_job(cluster, &words)?;
+    let mut job = describe_job(cluster, &words)?;
 
-    // Compiling registers the values of secret params with `secrets::mask`, which detects them below. A program that
-    // cannot be opened is no error here, since it may exist only in the container.
-    if let Ok(program) = program(run) {
-        program.compile();
-    }
-    if let Some(word) = job.words.iter().find(|word| secrets::mask(word) != **word) {
-        output::err(&format!(
-            "warning: `{word}` puts a secret into the job, which the cluster stores; a variable in the reward's `env:` stays out of it\n"
-        ));
-    }
+    seal_secrets(run, &mut job.words);
+    refuse_secret_options(args)?;
     warn_of_device_mismatch(&job);
     preflight::check(args, run, &job)?;
 
@@ -75,6 +67,38 @@ pub fn launch(args: &Launch) -> Result<u8> {
         Launch::Kubernetes(args) => kubernetes::launch(args, &job),
         Launch::Slurm(args) => slurm::launch(args, &job),
         Launch::Ray(args) => ray::launch(args, &job),
+    }
+}
+
+/// Encrypts the secrets in the arguments of a job, which the cluster stores and every node's process list shows.
+fn seal_secrets(run: &Run, words: &mut [String]) {
+    // Compiling registers the values of secret params. A program that cannot be opened is no error here, since it may
+    // exist only in the container. Any of its text params may then be a secret.
+    let is_known = program(run).is_ok_and(|program| program.compile().graph.is_some());
+    let is_text = |value: &str| value.parse::<f64>().is_err() && value.parse::<bool>().is_err();
+    for word in words {
+        *word = match word.split_once('=') {
+            Some((name, value)) if !is_known && words::is_param_name(name) && is_text(value) => {
+                format!("{name}={}", secrets::seal_whole(value))
+            }
+            _ => secrets::seal(word),
+        };
+    }
+}
+
+/// Refuses a secret in the options of sbatch or of the inference servers, which could not unseal it.
+fn refuse_secret_options(args: &Launch) -> Result<()> {
+    let options = match args {
+        Launch::Slurm(args) => Vec::from_iter(args.options.iter().chain(&args.engine.server_options)),
+        Launch::Kubernetes(args) => Vec::from_iter(&args.engine.server_options),
+        Launch::Ray(_) => vec![],
+    };
+    match options.into_iter().find(|option| secrets::mask(option) != **option) {
+        Some(option) => Err(Error::usage(
+            format!("`{option}` would put a secret into the job, which the cluster stores"),
+            "put it into an environment variable, and name that in the engine's `token:` or the reward's `env:`",
+        )),
+        None => Ok(()),
     }
 }
 

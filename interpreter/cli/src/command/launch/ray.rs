@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rlhf_base::owner::LOCK;
+use rlhf_base::secrets::key_variable;
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::{RANKS, RESUME, STATE};
 use rlhf_workers::python::{self, Script};
@@ -37,7 +38,8 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         }
     };
 
-    let Environment { settings, secrets } = Environment::of(&args.run);
+    let Environment { settings, mut secrets } = Environment::of(&args.run);
+    secrets.extend(key_variable().map(|(name, _)| name.into()));
     let request = json!({
         "command": words,
         "again": Vec::from_iter(restart_flag),
@@ -57,7 +59,9 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         Error::failed(format!("no temporary file can be written: {error}"), "set TMPDIR to a writable folder")
     })?;
     let python = python::with_package("ray");
-    let error = Command::new(&python).arg("-u").args(DRIVER.arguments()).arg(request.to_string()).stdin(source).exec();
+    let mut driver = Command::new(&python);
+    driver.arg("-u").args(DRIVER.arguments()).arg(request.to_string());
+    let error = driver.envs(key_variable()).stdin(source).exec();
     Err(Error::failed(format!("`{python}` cannot be started: {error}"), "set RLHF_PYTHON to a Python that has Ray"))
 }
 

@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rlhf_base::secrets;
 use rlhf_driver::shell::quoted;
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::{RANKS, RESUME};
@@ -234,6 +235,7 @@ fn submit(script: &str) -> Result<String> {
 
     let mut child = Command::new("sbatch")
         .arg("--parsable")
+        .envs(secrets::key_variable())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

@@ -126,6 +126,7 @@ pub fn options(args: &Run, mode: Mode) -> RunOptions {
         placement: args.plan.options(),
         on: args.on.clone(),
         track: args.track.clone(),
+        track_samples: args.track_samples,
         no_save: args.no_save,
         only_rank: args.only_rank,
         keep: args.keep,

@@ -18,6 +18,7 @@ use rlhf_plan::job::Job;
 use rlhf_workers::python::{self, Script};
 use serde_json::{Map, Value, json};
 
+use super::RunOptions;
 use super::reporter::Reporter;
 use crate::launch::Inbox;
 use crate::sweep;
@@ -38,6 +39,11 @@ pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
     };
     let names: BTreeSet<&String> = names.iter().filter(|name| TRACKERS.contains(&name.as_str())).collect();
     names.into_iter().cloned().collect()
+}
+
+/// Whether a run's trackers get its samples. An earlier launch's request holds only for the trackers of that launch.
+pub fn get_samples(options: &RunOptions, earlier: Option<&Job>) -> bool {
+    options.track_samples || options.track.is_empty() && earlier.is_some_and(|job| job.tracks_samples)
 }
 
 /// The tracker processes of one run.
@@ -167,6 +173,7 @@ fn tracker_settings(tracker: &str, job: &Job) -> Value {
         "config": config,
         "ambiguous": logged_by_step(graph),
         "resumed": job.resume.is_some(),
+        "sends_samples": job.tracks_samples,
     })
 }
 

@@ -1,4 +1,4 @@
-"""Tails a run directory and sends its metrics and samples to one tracker.
+"""Tails a run directory and sends its metrics, and on request its samples, to one tracker.
 
 The first line of standard input is the configuration as JSON; the end of the input means that the run is over, and a line
 `done` before it that it did not fail. Each line on standard output is shown to the user.
@@ -48,6 +48,7 @@ class Settings:
     # Names of the step's metrics: an evaluation's metric of the same name is renamed.
     ambiguous: list[str]
     resumed: bool
+    sends_samples: bool
 
 
 @dataclass
@@ -356,7 +357,7 @@ def follow(run: Run) -> int:
                 relay = Relay(run.settings)
                 run.notify(str(relay.tracker.location))
             relay.send_metrics(run.notify)
-            if (is_last or time.monotonic() >= table_due) and relay.send_samples():
+            if run.settings.sends_samples and (is_last or time.monotonic() >= table_due) and relay.send_samples():
                 table_due = time.monotonic() + TABLE_SECONDS
             if is_last:
                 relay.tracker.finish(run.code)
