@@ -156,7 +156,7 @@ class Changes(Scene):
         self.assertEqual(len(self.train("--from=parent@3", "steps=4", out="unextended").metrics), 1)
 
         Path("blind.toml").write_text('held = "none"')
-        self.assertIn("keeps no best checkpoint", succeed("run", "--from=parent@3", "--params=blind.toml"))
+        self.assertIn("that flag is dropped", succeed("run", "--from=parent@3", "--params=blind.toml"))
 
     def test_typed_base_is_found_from_the_working_directory(self):
         self.train("grpo", *TASK, "--iterations=3", out="parent")

@@ -11,8 +11,10 @@ pub mod owner;
 pub mod progress;
 pub mod proxy;
 pub mod save_index;
+pub mod saved_files;
 pub mod secrets;
 pub mod untrusted;
+pub mod user_files;
 
 use rlhf_graph::diag::{Diagnostic, NO_CODE};
 

@@ -574,8 +574,8 @@ pub struct Run {
     /// Also keep the last N checkpoints, as checkpoint-ITERATION
     #[arg(long, value_name = "N")]
     pub keep: Option<usize>,
-    /// Keep the checkpoint with the best value of this evaluation metric, as checkpoint-best. Best is highest, or lowest for a
-    /// loss; `max:NAME` or `min:NAME` sets the direction
+    /// Evaluation metric that chooses checkpoint-best. Best is highest, or lowest for a loss; `max:NAME` or `min:NAME` sets the
+    /// direction, and `none` keeps no best checkpoint [default: the summary's main metric]
     #[arg(long, value_name = "METRIC")]
     pub keep_best: Option<String>,
     /// Keep the whole state of every Nth iteration for `--from`, in at most a quarter of the free disk; 0 keeps none [default: up to
@@ -689,8 +689,8 @@ pub struct Sweep {
     /// Also keep the last N checkpoints, as checkpoint-ITERATION
     #[arg(long, value_name = "N")]
     pub keep: Option<usize>,
-    /// Keep the checkpoint with the best value of this evaluation metric, as checkpoint-best. Best is highest, or lowest for a
-    /// loss; `max:NAME` or `min:NAME` sets the direction
+    /// Evaluation metric that chooses checkpoint-best. Best is highest, or lowest for a loss; `max:NAME` or `min:NAME` sets the
+    /// direction, and `none` keeps no best checkpoint [default: the summary's main metric]
     #[arg(long, value_name = "METRIC")]
     pub keep_best: Option<String>,
     /// Skip up to N updates per model whose loss or gradient is NaN or infinite, instead of stopping the run

@@ -6,11 +6,15 @@ pub const BEST: &str = "checkpoint-best";
 pub const EARLIER_BEST: &str = "checkpoint-best-earlier";
 /// The file in [`BEST`] with its metric value and iteration.
 pub const SCORE: &str = "score.json";
+/// The file in a run directory with the best score if [`BEST`] lacks those models, as it lacks the starting ones.
+pub const UNKEPT_SCORE: &str = "best-score.json";
 /// The file in a saved model's folder with the iteration after which it was saved: `{"iteration": 30}`.
 pub const ITERATION: &str = "iteration.json";
 
 /// Name prefix of kept checkpoints. No model's name has a hyphen.
 pub const KEPT: &str = "checkpoint-";
+/// Name prefix of the checkpoints with the models of a complete run that was then extended. They never expire.
+pub const KEPT_END: &str = "checkpoint-end-";
 
 /// The folder in a run directory with the resume state; a run that has done all iterations has none. No model can have this
 /// name.
@@ -26,7 +30,7 @@ pub const STATE: &str = "state.json";
 pub const STAGING: &str = ".saving-";
 
 /// The extension that a directory has while another one takes its place, on a file system that cannot exchange two names.
-pub const REPLACED: &str = "old";
+pub const REPLACED: &str = "replaced";
 
 /// The file with the `Job`: in the run directory, and in [`RESUME`] as of that save.
 pub const JOB: &str = "job.json";

@@ -209,8 +209,14 @@ pub struct FileDigest {
 pub struct Keep {
     /// Number of latest checkpoints, kept as `checkpoint-<iteration>`.
     pub last: usize,
-    /// The best by an evaluation, as [`BEST`].
+    /// The criterion for [`BEST`] that `--keep-best` names.
     pub best: Option<Criterion>,
+    /// The criterion that this launch has chosen instead, if none is named.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_best: Option<Criterion>,
+    /// Whether `--keep-best none` was given.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_best: bool,
     /// Whether [`END_STATE`] has the master weights and moments of fully trained models.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub optimizer: bool,
@@ -230,6 +236,68 @@ pub enum Criterion {
     Max(String),
     /// A lower value of this metric of an evaluation.
     Min(String),
+    /// A higher mean of several metrics, one for each task of a mixture. Those that should fall count negatively.
+    Mean(Vec<Criterion>),
+}
+
+impl Criterion {
+    /// The names of the metrics that it reads.
+    pub fn metrics(&self) -> Vec<&str> {
+        match self {
+            Criterion::Max(metric) | Criterion::Min(metric) => vec![metric],
+            Criterion::Mean(parts) => parts.iter().flat_map(Criterion::metrics).collect(),
+        }
+    }
+
+    /// Its value in an evaluation that has all its metrics.
+    fn value(&self, report: &Report) -> Option<f64> {
+        match self {
+            Criterion::Max(metric) | Criterion::Min(metric) => *report.metrics.get(metric)?,
+            Criterion::Mean(parts) => {
+                let terms = parts.iter().map(|part| Some(part.sign() * part.value(report)?));
+                Some(terms.sum::<Option<f64>>()? / parts.len() as f64)
+            }
+        }
+    }
+
+    fn sign(&self) -> f64 {
+        if matches!(self, Criterion::Min(_)) { -1.0 } else { 1.0 }
+    }
+}
+
+impl std::fmt::Display for Criterion {
+    fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
+        match self {
+            Criterion::Max(metric) => write!(f, "the highest `{metric}`"),
+            Criterion::Min(metric) => write!(f, "the lowest `{metric}`"),
+            Criterion::Mean(_) => write!(f, "the best mean of `{}`", self.metrics().join("`, `")),
+        }
+    }
+}
+
+/// The value of an evaluation by which checkpoints are compared: the contents of [`SCORE`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Score {
+    /// What is compared.
+    pub criterion: Criterion,
+    /// The criterion's value.
+    pub value: f64,
+    /// The iteration after which the models were evaluated.
+    pub iteration: usize,
+}
+
+impl Score {
+    /// The score in an evaluation's report, if the best checkpoint is kept.
+    pub fn of(keep: &Keep, report: &Report) -> Option<Score> {
+        let criterion = keep.best.as_ref().or(keep.default_best.as_ref())?.clone();
+        let value = criterion.value(report).filter(|value| value.is_finite())?;
+        Some(Score { criterion, value, iteration: report.iteration })
+    }
+
+    /// Whether it is strictly better.
+    pub fn beats(&self, other: &Score) -> bool {
+        self.criterion.sign() * (self.value - other.value) > 0.0
+    }
 }
 
 /// The fields of a line of [`METRICS`] or [`SAMPLES`] that date it.

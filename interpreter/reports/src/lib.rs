@@ -49,7 +49,7 @@ pub use health::is_health_sign;
 pub use held_out::{Gain, HeldOut};
 pub use history::{Change, History, Parent};
 pub use inputs::{Input, InputKind};
-pub use metrics::{Phase, summaries};
+pub use metrics::{Phase, ranking_metrics, summaries};
 pub use panels::{bands_svg, curves_svg};
 pub use plan::{PlanPage, plan_page};
 pub use progress::{Concern, ProgressGuard, Stall, Teaching, TieLevel};

@@ -9,10 +9,11 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_graph::HELD_MEASURE;
+use rlhf_graph::{Direction, HELD_MEASURE, MetricFacts};
 use rlhf_plan::job::{Report, STANDARD_ERROR, is_shown};
 
 use crate::health::is_health_sign;
+use crate::held_out::TaskResult;
 use crate::run::Run;
 use crate::summary::Summary;
 
@@ -126,16 +127,34 @@ fn logged(run: &Run) -> Vec<Series> {
 /// or accuracy, or else the first that is not a length.
 fn ranked(run: &Run, phase: Phase) -> Vec<Series> {
     let mut metrics: Vec<Series> = logged(run).iter().filter_map(|s| s.of_phase(phase)).collect();
-    let measure = metrics.iter().position(|s| s.name == HELD_MEASURE);
     let rewards = if phase == Phase::Training { &run.facts.step_rewards } else { &run.facts.eval_rewards };
-    let main = measure
-        .or_else(|| rewards.iter().find_map(|reward| metrics.iter().position(|s| s.name == *reward)))
-        .or_else(|| find_by_topic(&metrics, REWARD))
-        .or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH) && !is_health_sign(&s.name)));
-    if let Some(main) = main {
+    if let Some(main) = main_position(&metrics, rewards) {
         metrics[..=main].rotate_right(1);
     }
     metrics
+}
+
+fn main_position(metrics: &[Series], rewards: &[String]) -> Option<usize> {
+    let measure = metrics.iter().position(|s| s.name == HELD_MEASURE);
+    measure
+        .or_else(|| rewards.iter().find_map(|reward| metrics.iter().position(|s| s.name == *reward)))
+        .or_else(|| find_by_topic(metrics, REWARD))
+        .or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH) && !is_health_sign(&s.name)))
+}
+
+/// The metrics that rank a run's checkpoints, among those that its evaluations log: the main one, or that of each task of a mixture.
+/// If the main one has no direction, the first that has one takes its place, except for a KL, which is lowest at the start.
+pub fn ranking_metrics(facts: &MetricFacts, logged: &[&str]) -> Vec<(String, Direction)> {
+    let directed = |name: &String| Some((name.clone(), facts.direction(name)?));
+    let tasks = TaskResult::all(facts, logged, |_| None);
+    if !tasks.is_empty() {
+        return tasks.iter().filter_map(|task| directed(&task.metric)).collect();
+    }
+
+    let metrics = Vec::from_iter(logged.iter().map(|name| Series::logged(name, &[], &[])));
+    let main = main_position(&metrics, &facts.eval_rewards).map(|main| &metrics[main]);
+    let mut candidates = main.into_iter().chain(metrics.iter().filter(|s| !s.is_about(KL)));
+    Vec::from_iter(candidates.find_map(|s| directed(&s.name)))
 }
 
 /// The summary of every metric of one phase, the main one first.

@@ -6,7 +6,7 @@ use rlhf_base::{eval_rows, kept_states};
 use rlhf_driver::run_dir::branch_point;
 use rlhf_driver::{RunDir, RunSummary, Status, shell};
 use rlhf_lang::display::number;
-use rlhf_plan::job::{BEST, CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
+use rlhf_plan::job::{CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
 use rlhf_reports::{Phase, Summary};
 use rlhf_workers::reward::UNSCORED;
 
@@ -92,13 +92,9 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         }));
     }
 
-    let files = [
-        ("best", BEST),
-        ("metrics", METRICS),
-        ("samples", SAMPLES),
-        ("eval rows", eval_rows::FOLDER),
-        ("curves", CURVES),
-    ];
+    rows.extend(best_model(run).map(|text| ("best", text)));
+
+    let files = [("metrics", METRICS), ("samples", SAMPLES), ("eval rows", eval_rows::FOLDER), ("curves", CURVES)];
     for (label, file) in files {
         let path = dir.join(file);
         if path.exists() {
@@ -133,6 +129,20 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     let width = width.unwrap_or(0);
     let rows = rows.iter().map(|(label, text)| format!("  {label:width$}  {text}"));
     std::iter::once(headline).chain(rows).collect()
+}
+
+/// Says where the best evaluated model is, and what chose it.
+fn best_model(run: &RunSummary) -> Option<String> {
+    let (score, checkpoint) = RunDir::new(&run.dir).best()?;
+    let place = match checkpoint {
+        Some(checkpoint) => checkpoint.display().to_string(),
+        // Without a later evaluation, nothing was compared.
+        None if run.evals.iter().all(|report| report.iteration == 0) => return None,
+        None if score.iteration == 0 => "the starting model".into(),
+        None if Some(score.iteration) == run.saved_iteration => "the last checkpoint".into(),
+        None => "not kept on this disk".into(),
+    };
+    Some(format!("{place}  (iteration {}, chosen on the held-out rows by {})", score.iteration, score.criterion))
 }
 
 /// Returns the names of the displayed metrics, in the order of the first report.

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
+use rlhf_base::saved_files::{RECORD, SavedFiles};
 use rlhf_base::secrets::without_credentials;
 use rlhf_workers::python::{self, Script};
 use tempfile::TempDir;
@@ -23,6 +24,15 @@ pub struct Repository {
     /// `OWNER/NAME`.
     pub name: String,
     python: String,
+}
+
+/// The files of a model's folder that are uploaded.
+#[derive(Clone, Copy)]
+pub enum Selection {
+    /// All, including those that the user has put there.
+    All,
+    /// Those that the run has written.
+    Saved,
 }
 
 /// Hard-linked copy of a model with its card, which later saves do not change.
@@ -46,8 +56,8 @@ impl Repository {
     }
 
     /// Uploads a model with its card, in one commit that deletes other weights. Returns a status line, or the error message.
-    pub fn push(&self, model: &SavedModel) -> Result<String, String> {
-        self.send(Snapshot::of(model))
+    pub fn push(&self, model: &SavedModel, selection: Selection) -> Result<String, String> {
+        self.send(Snapshot::of(model, selection))
     }
 
     fn send(&self, snapshot: io::Result<Snapshot>) -> Result<String, String> {
@@ -83,10 +93,15 @@ impl Repository {
 }
 
 impl Snapshot {
-    fn of(model: &SavedModel) -> io::Result<Snapshot> {
+    fn of(model: &SavedModel, selection: Selection) -> io::Result<Snapshot> {
         let folder = tempfile::Builder::new().prefix("push-").tempdir_in(&model.run)?;
-        link_tree(&model.folder(), folder.path())?;
+        match selection {
+            Selection::All => link_tree(&model.folder(), folder.path())?,
+            Selection::Saved => SavedFiles::link(&model.folder(), folder.path())?,
+        }
         model_card::write(model, folder.path())?;
+        // A model with its user's own card may have no record.
+        let _ = std::fs::remove_file(folder.path().join(RECORD));
         Ok(Snapshot { folder, label: model.label() })
     }
 }
@@ -134,7 +149,7 @@ impl Uploads {
     /// Queues the upload of a model that the run has just saved.
     pub fn saved(&self, model: &SavedModel) {
         // The thread lives as long as this value.
-        let _ = self.saves.send(Snapshot::of(model));
+        let _ = self.saves.send(Snapshot::of(model, Selection::Saved));
     }
 
     /// Waits for pending uploads, and returns the unread status lines.

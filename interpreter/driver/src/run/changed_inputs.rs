@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::disk;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::graph::{DataId, Graph, RewardColumns, RewardSource, Scope};
-use rlhf_plan::job::{BEST, EARLIER_BEST, Job};
+use rlhf_plan::job::{BEST, EARLIER_BEST, Job, UNKEPT_SCORE};
 use rlhf_reports::{Change, Input, InputKind};
 
 use super::dependencies::Dependencies;
@@ -127,6 +127,9 @@ impl LaunchInputs {
                 let change = Change { after_iteration: iteration - 1, items, measured_from, other_rows_from: None };
                 manifest.change_history.push(change);
                 manifest.save(out)?;
+                if measured_from.is_some() && out.join(UNKEPT_SCORE).exists() {
+                    std::fs::remove_file(out.join(UNKEPT_SCORE))?;
+                }
                 if measured_from.is_some() && out.join(BEST).exists() {
                     std::fs::rename(out.join(BEST), disk::unused_path(out, EARLIER_BEST))?;
                 }

@@ -7,7 +7,7 @@ use rlhf_base::{disk, kept_states};
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::display::number::bytes;
-use rlhf_plan::job::{BEST, END_STATE, KEPT, RESUME, STAGING};
+use rlhf_plan::job::{BEST, END_STATE, KEPT, KEPT_END, RESUME, STAGING};
 use rlhf_plan::shape::ModelShape;
 
 use super::save_size::{SaveSettings, SaveSize};
@@ -22,13 +22,15 @@ const RUN_FILE_BYTES: f64 = 131_072.0;
 pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
     let existing = out.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let Some(free) = disk::free_bytes(existing) else { return Ok(vec![]) };
-    // What an interrupted save has left in staging folders counts as free, and kept states yield to a save.
-    let free = free as f64 + used_bytes(out, |name| name.starts_with(STAGING) || name == kept_states::FOLDER);
+    // What an interrupted save has left in staging folders counts as free, and kept states and the default best
+    // checkpoint yield to a save.
+    let keep = settings.keep;
+    let yields = |name: &str| name == kept_states::FOLDER || (name == BEST && keep.default_best.is_some());
+    let free = free as f64 + used_bytes(out, |name| name.starts_with(STAGING) || yields(name));
 
     // Between saves, the disk holds the kept checkpoints, the latest models and the resume state. The latest models take
     // no space of their own if they are hard-linked with a kept checkpoint.
     let size = SaveSize::of(settings, shapes);
-    let keep = settings.keep;
     let is_latest_linked = keep.last > 0 && disk::has_hard_links(existing);
     let latest_copies = if is_latest_linked { 0.0 } else { 1.0 };
     let versions = settings.kept() as f64 + latest_copies;
@@ -37,12 +39,13 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
     // checkpoint is removed only after all models are saved.
     let in_flight = size.state.max(if settings.kept() > 0 { size.models } else { size.largest_model });
 
-    // Existing saves that this run replaces give their space back.
+    // Existing saves that this run replaces give their space back. The models of a complete run stay.
+    let is_extended = out.join(END_STATE).exists() && !out.join(RESUME).exists();
     let replaced = used_bytes(out, |name| match name {
         RESUME | END_STATE => true,
         BEST => keep.best.is_some(),
-        _ if name.starts_with(KEPT) => keep.last > 0,
-        _ => is_model(&out.join(name)) && !name.ends_with(BASE_SUFFIX),
+        _ if name.starts_with(KEPT) => keep.last > 0 && !name.starts_with(KEPT_END),
+        _ => is_model(&out.join(name)) && !name.ends_with(BASE_SUFFIX) && !is_extended,
     });
     let bases = (size.bases - used_bytes(out, |name| name.ends_with(BASE_SUFFIX))).max(0.0);
     let needed = (retained - replaced).max(0.0) + in_flight + bases + size.served + RUN_FILE_BYTES;

@@ -6,7 +6,7 @@ use rlhf_hub::progress::SharedObserver;
 use rlhf_lang::graph::{Dtype, NodeKind};
 use rlhf_plan::job::{DeviceType, Job};
 
-use super::TRACKERS;
+use super::{TRACKERS, keep};
 use crate::{Error, PlacementOptions, Result};
 
 /// Options of [`start`](crate::start) and [`resume`](crate::resume), named after the flags of `rlhf run`, with its defaults.
@@ -37,7 +37,8 @@ pub struct RunOptions {
     pub only_rank: Option<usize>,
     /// Number of the latest saves to keep as `checkpoint-<iteration>`.
     pub keep: Option<usize>,
-    /// Evaluation metric whose best save is kept as `checkpoint-best`: `NAME`, `max:NAME` or `min:NAME`.
+    /// Evaluation metric whose best save is kept as `checkpoint-best`: `NAME`, `max:NAME`, `min:NAME` or `none`; by default the
+    /// summary's main metric.
     pub keep_best: Option<String>,
     /// Keeps the optimizer state when the run is complete, so that [`extend`](crate::extend) continues exactly.
     pub keep_optimizer: bool,
@@ -104,7 +105,7 @@ impl RunOptions {
     pub fn validate(&self) -> Result<()> {
         let is_tracker = |name: &String| name == "none" || TRACKERS.contains(&name.as_str());
         let needs_save = self.keep.is_some()
-            || self.keep_best.is_some()
+            || self.keep_best.as_ref().is_some_and(|metric| metric != keep::NONE)
             || self.keep_optimizer
             || self.keep_every > Some(0)
             || self.push.is_some();

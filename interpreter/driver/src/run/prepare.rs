@@ -309,6 +309,8 @@ fn make_room(
         reporter.warn_once(disk_space::check(out, &SaveSettings::of(job), shapes)?);
     }
     if let Some(complete) = earlier.filter(|earlier| earlier.is_complete) {
+        reporter
+            .notice(earlier_models::keep_end(out, &job.graph, complete.iteration).map_err(|e| unwritable(out, &e))?);
         complete.reopen()?;
     }
     Ok(())
@@ -458,8 +460,8 @@ fn announce(
     {
         reporter.note(format!("eval  none; `{}=FILE` evaluates on held-out rows", param.name));
     }
-    if let Some(criterion) = &job.keep.best {
-        reporter.note(keep::line(criterion));
+    if let Some(line) = keep::line(job) {
+        reporter.note(line);
     }
 
     if let Some(rank) = job.only_rank {

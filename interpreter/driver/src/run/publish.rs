@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::graph::Graph;
-use rlhf_plan::job::Event;
+use rlhf_plan::job::{BEST, Event};
 
 use super::RunOptions;
 use super::reporter::Reporter;
-use crate::push::{Repository, Uploads};
+use crate::push::{Repository, Selection, Uploads};
 use crate::run_dir::model_card;
-use crate::run_dir::saved_model::{SavedModel, first_trained};
+use crate::run_dir::saved_model::{SavedModel, first_trained, kept_iteration};
 use crate::{Error, Result, shell};
 
 /// Uploader of a run's model to a hub repository.
@@ -64,7 +64,7 @@ impl Publisher {
         let model = saved_model(out, &self.model, reporter.summary.saved_iteration);
         reporter.notice(format!("pushing {} to {repository}", model.label()));
 
-        let reason = match self.repository.push(&model) {
+        let reason = match self.repository.push(&model, Selection::Saved) {
             Ok(line) => {
                 reporter.notice(line);
                 return None;
@@ -80,14 +80,17 @@ impl Publisher {
     }
 }
 
-/// Writes a model card beside each saved model.
+/// Writes a model card beside each saved model, and beside its best checkpoint.
 pub fn write_model_cards(reporter: &Reporter) {
     let summary = &reporter.summary;
     for folder in summary.checkpoints.iter().map(Path::new) {
         let name = folder.file_name().unwrap_or_default();
-        let model = saved_model(&summary.dir, name, summary.saved_iteration);
-        if let Err(error) = model_card::write(&model, &model.folder()) {
-            reporter.notice(format!("the model card of {} cannot be written: {error}", folder.display()));
+        let last = saved_model(&summary.dir, name, summary.saved_iteration);
+        let best = saved_model(&summary.dir, Path::new(BEST).join(name), kept_iteration(&summary.dir, BEST));
+        for model in [last, best].iter().filter(|model| model.folder().is_dir()) {
+            if let Err(error) = model_card::write(model, &model.folder()) {
+                reporter.notice(format!("the model card of {} cannot be written: {error}", model.folder().display()));
+            }
         }
     }
 }

@@ -131,7 +131,7 @@ impl Launch {
             if ended_cleanly
                 && ranks.complete()
                 && is_recorded
-                && let Err(error) = resume::remove_state(out)
+                && let Err(error) = resume::remove_state(out).map(|moved| reporter.notices(moved))
             {
                 reporter.notice(format!("the resume state in {} cannot be removed: {error}", out.display()));
             }

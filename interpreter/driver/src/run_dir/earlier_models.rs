@@ -1,14 +1,16 @@
 //! Keeps a launch from overwriting saved models that are further trained than its own starting point.
 //!
 //! This can happen in two ways: a run resumes from a state that is older than its models ([`keep_ahead`]), or it has no
-//! resume state and starts over ([`set_aside`]).
+//! resume state and starts over ([`set_aside`]). The models of a complete run also outlast its extension ([`keep_end`]).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use rlhf_base::saved_files::SavedFiles;
 use rlhf_base::{disk, eval_rows, kept_states, untrusted};
 use rlhf_checkpoint::files::BASE_SUFFIX;
-use rlhf_plan::job::{self, ITERATION, Job, KEPT, LineStamp, METRICS, SAMPLES, STAGING};
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{self, ITERATION, Job, KEPT, KEPT_END, LineStamp, METRICS, SAMPLES, STAGING};
 
 use super::RunDir;
 use super::saved_model::is_model;
@@ -29,13 +31,8 @@ pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
 
         let kept = dir.join(format!("{KEPT}{iteration}"));
         untrusted::folder(&kept)?;
-        for entry in LOGS.iter().chain([&name.as_str()]) {
-            if dir.join(entry).exists() && !kept.join(entry).exists() {
-                let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(dir)?;
-                disk::link_into(&dir.join(entry), staging.path())?;
-                fs::rename(staging.path().join(entry), kept.join(entry))?;
-            }
-        }
+        LOGS.iter().try_for_each(|log| link_whole(dir, log, &kept, disk::link_as))?;
+        link_whole(dir, &name, &kept, SavedFiles::link)?;
 
         notices.push(format!(
             "`{name}` was saved after iteration {iteration}, and the run resumes after {resumed}; it is kept in {} until the run reaches that iteration",
@@ -43,6 +40,27 @@ pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
         ));
     }
     Ok(notices)
+}
+
+/// Preserves the models of a run that was complete after `iteration`, as `checkpoint-end-N`. Returns a notice.
+pub fn keep_end(dir: &Path, graph: &Graph, iteration: usize) -> io::Result<String> {
+    let kept = dir.join(format!("{KEPT_END}{iteration}"));
+    untrusted::folder(&kept)?;
+    for model in graph.kinds().filter_map(|kind| kind.changes()).map(|model| &graph.model(model).name) {
+        link_whole(dir, model, &kept, SavedFiles::link)?;
+        link_whole(dir, &format!("{model}-adapter"), &kept, SavedFiles::link)?;
+    }
+    Ok(format!("the complete run's model is kept in {}", kept.display()))
+}
+
+/// Links an entry of the run directory into `kept`, where it appears whole. Does nothing if it is missing, or is there already.
+fn link_whole(dir: &Path, name: &str, kept: &Path, link: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+    if !dir.join(name).exists() || kept.join(name).exists() {
+        return Ok(());
+    }
+    let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(dir)?;
+    link(&dir.join(name), &staging.path().join(name))?;
+    fs::rename(staging.path().join(name), kept.join(name))
 }
 
 /// Refuses a new run that starts from a model which [`set_aside`] would move.
@@ -87,8 +105,8 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     for name in present(&[job::PROGRAM, job::MANIFEST, job::JOB, "libraries"]) {
         disk::link_into(&dir.join(name), &earlier)?;
     }
-    let results =
-        present(&[LOGS, &[job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS, job::END_STATE, eval_rows::FOLDER]].concat());
+    let others = [job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS, job::END_STATE, job::UNKEPT_SCORE, eval_rows::FOLDER];
+    let results = present(&[LOGS, &others].concat());
     for name in results.into_iter().chain(models.into_iter().chain(batches).map(PathBuf::from)) {
         fs::rename(dir.join(&name), earlier.join(&name))?;
     }

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use rlhf_base::disk;
+use rlhf_base::saved_files::SavedFiles;
 use rlhf_lang::display::number::count;
 use rlhf_lang::graph::{Schedule, Scope};
 use rlhf_plan::job::RESUME;
@@ -173,7 +173,7 @@ impl StoredRun {
     pub(crate) fn link_exported_models(&self, state: &Path) -> io::Result<()> {
         for name in self.exported_models.iter().filter(|_| self.is_complete) {
             remove_if_present(&state.join(name))?;
-            disk::link_into(&self.dir.join(name), state)?;
+            SavedFiles::link(&self.dir.join(name), &state.join(name))?;
         }
         Ok(())
     }

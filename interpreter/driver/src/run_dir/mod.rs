@@ -90,6 +90,13 @@ impl RunDir {
         Ok(SavedModel::find(&self.path)?.folder())
     }
 
+    /// Reads the score of the best evaluation, and returns the checkpoint with its models if one is kept.
+    #[doc(hidden)]
+    pub fn best(&self) -> Option<(job::Score, Option<PathBuf>)> {
+        let kept = || Some((self.json(Path::new(job::BEST).join(job::SCORE)).ok()?, Some(self.path.join(job::BEST))));
+        self.json(job::UNKEPT_SCORE).ok().map(|score| (score, None)).or_else(kept)
+    }
+
     /// Whether it has a save that [`resume`](crate::resume) can continue from. A complete run has none.
     pub fn is_resumable(&self) -> bool {
         resume::has_state(&self.path)

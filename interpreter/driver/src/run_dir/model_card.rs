@@ -2,11 +2,12 @@
 //! other programs how to prompt the model are written with it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
+use rlhf_base::saved_files::SavedFiles;
 use rlhf_base::secrets::without_credentials;
-use rlhf_base::{disk, files, untrusted};
+use rlhf_base::{files, untrusted, user_files};
 use rlhf_checkpoint::files::{GENERATION, has_image_processor};
 use rlhf_hub::{RepoId, RepoKind};
 use rlhf_lang::graph::{DataFormat, Graph, ModelId, ModelKind, Per};
@@ -20,16 +21,28 @@ use super::{RunDir, base_checkpoint, ollama};
 
 const FILE: &str = "README.md";
 
-/// Last line of a generated card. A card without it is the user's own, and is not overwritten.
-const MARK: &str = "<!-- Written by rlhf. Remove this line to keep your changes. -->\n";
+/// Part of the last line of a card or a Modelfile of version 0.4.0 and earlier, which kept no record of their files.
+const EARLIER_MARK: &str = "Written by rlhf. Remove this line to keep your changes.";
 
-/// The same line in a Modelfile.
-const MODELFILE_MARK: &str = "# Written by rlhf. Remove this line to keep your changes.\n";
-
-/// Writes the card of a model into `folder`, which has a copy of the model, with its `prompting.json` and its Modelfile.
+/// Writes the card of a model into `folder`, which has a copy of the model, with its `prompting.json` and its Modelfile. A file
+/// that the user has written or edited stays.
 pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
+    remove_earlier_cards(model, folder)?;
     // A model with its user's own card can be pushed even if the records of its run are unreadable.
-    write_files(model, folder).or_else(|error| if is_edited(&folder.join(FILE), MARK) { Ok(()) } else { Err(error) })
+    let has_users_card = folder.join(FILE).exists() && !SavedFiles::of(folder)?.is_unchanged(folder, FILE.as_ref());
+    write_files(model, folder).or_else(|error| if has_users_card { Ok(()) } else { Err(error) })
+}
+
+/// Removes the files that an earlier version has generated. Nothing shows whether they were edited, so the originals are set aside.
+fn remove_earlier_cards(model: &SavedModel, folder: &Path) -> io::Result<()> {
+    let mut names = vec![FILE, ollama::FILE];
+    names.retain(|name| untrusted::read(&folder.join(name)).is_ok_and(|text| text.contains(EARLIER_MARK)));
+    if !names.is_empty() && folder == model.folder() {
+        let aside = user_files::unused_path(&model.run, folder)?;
+        fs::create_dir(&aside)?;
+        return names.iter().try_for_each(|name| fs::rename(folder.join(name), aside.join(name)));
+    }
+    names.iter().try_for_each(|name| fs::remove_file(folder.join(name)))
 }
 
 fn write_files(model: &SavedModel, folder: &Path) -> io::Result<()> {
@@ -44,7 +57,7 @@ fn write_files(model: &SavedModel, folder: &Path) -> io::Result<()> {
         prompting.write(folder)?;
         let is_language_model = matches!(head(model, &graph), Some(ModelKind::Causal { .. })) && !model.is_adapter();
         if is_language_model && let Some(modelfile) = ollama::modelfile(folder, prompting) {
-            put_unless_edited(&folder.join(ollama::FILE), &modelfile, MODELFILE_MARK)?;
+            SavedFiles::put(folder, ollama::FILE, &modelfile)?;
         }
     }
 
@@ -75,16 +88,7 @@ fn write_files(model: &SavedModel, folder: &Path) -> io::Result<()> {
         table("Settings", &["name", "value"], settings.into_iter().map(pair)),
         format!("\n## Program\n\n{}\n", fenced("", &without_credentials(&program.text))),
     ];
-    put_unless_edited(&folder.join(FILE), &card.concat(), MARK)
-}
-
-/// Writes a text and its `mark`, unless the file exists without that mark.
-fn put_unless_edited(path: &Path, text: &str, mark: &str) -> io::Result<()> {
-    if is_edited(path, mark) { Ok(()) } else { disk::put(path, [text, mark].concat().as_bytes()) }
-}
-
-fn is_edited(path: &Path, mark: &str) -> bool {
-    untrusted::read(path).is_ok_and(|existing| !existing.contains(mark.trim_end()))
+    SavedFiles::put(folder, FILE, &card.concat())
 }
 
 /// Formats the title, and a sentence that names the base model and the program.

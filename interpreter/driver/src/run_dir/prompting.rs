@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use rlhf_base::{disk, secrets, untrusted};
+use rlhf_base::saved_files::SavedFiles;
+use rlhf_base::{secrets, untrusted};
 use rlhf_data::{Extent, Row};
 use rlhf_lang::display::abridged;
 use rlhf_lang::graph::{
@@ -93,7 +94,7 @@ impl Prompting {
 
     /// Writes the record into the folder of a model.
     pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
-        disk::put(&folder.join(FILE), format!("{:#}\n", serde_json::json!(self)).as_bytes())
+        SavedFiles::put(folder, FILE, &format!("{:#}\n", serde_json::json!(self)))
     }
 
     /// Derives it for each model that a program changes, by name. `folder` is the program's.

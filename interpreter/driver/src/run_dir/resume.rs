@@ -3,6 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use rlhf_base::save_index::{SaveIndex, damaged};
+use rlhf_base::user_files::{self, FolderKind};
 use rlhf_base::{eval_rows, untrusted};
 use rlhf_data::Split;
 use rlhf_lang::graph::{Const, Graph, Schedule};
@@ -178,17 +179,21 @@ impl StoredRun {
     }
 }
 
-/// Repairs a save that was killed halfway. A save renames the old state aside, and then renames the new one into its
-/// place. If only the first step has happened, this renames the old state back, unless the run is still going.
+/// Repairs a save that was killed halfway. A save renames the old folder aside, and then renames the new one into its
+/// place. If only the first step has happened, this renames the old folder back, unless the run is still going.
 pub fn recover_state(dir: &Path) {
-    let state = dir.join(RESUME);
-    let replaced = state.with_extension(REPLACED);
-    if !state.exists()
-        && replaced.exists()
-        && let Ok(_lock) = lock::lock_file(dir)
+    // Version 0.4.0 and earlier gave a state this name.
+    let is_replaced =
+        |path: &PathBuf| path.extension() == Some(REPLACED.as_ref()) || path.ends_with("resume-state.old");
+    for replaced in std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).filter(is_replaced)
     {
-        // If this fails, the run has no state.
-        let _ = std::fs::rename(replaced, &state);
+        let folder = replaced.with_extension("");
+        if !folder.exists()
+            && let Ok(_lock) = lock::lock_file(dir)
+        {
+            // If this fails, the run lacks that folder.
+            let _ = std::fs::rename(replaced, folder);
+        }
     }
 }
 
@@ -205,14 +210,12 @@ pub fn saved_position(dir: &Path) -> Option<(usize, bool)> {
     Some((state.iteration, state.evaluated))
 }
 
-/// Removes the resume state of a complete run. It is renamed first, so that a partly deleted one is never resumed from.
-pub fn remove_state(dir: &Path) -> std::io::Result<()> {
+/// Removes the resume state of a complete run. Returns a notice if the user had files in it.
+pub fn remove_state(dir: &Path) -> std::io::Result<Option<String>> {
     if !has_state(dir) {
-        return Ok(());
+        return Ok(None);
     }
-    let removed = dir.join(format!("{STAGING}{RESUME}"));
-    std::fs::rename(dir.join(RESUME), &removed)?;
-    std::fs::remove_dir_all(removed)
+    user_files::remove(dir, &dir.join(RESUME), FolderKind::State, &dir.join(format!("{STAGING}{RESUME}")))
 }
 
 /// Makes the error for a run without a resume state.

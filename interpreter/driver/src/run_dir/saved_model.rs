@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::files;
 use rlhf_lang::graph::Graph;
-use rlhf_plan::job::{JOB, Job, KEPT, MANIFEST, SCORE};
+use rlhf_plan::job::{JOB, Job, KEPT, KEPT_END, MANIFEST, SCORE};
 
 use super::{RunDir, base_checkpoint};
 use crate::{Error, Result};
@@ -116,10 +116,10 @@ pub fn is_model(dir: &Path) -> bool {
     [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).is_file())
 }
 
-/// Returns the iteration of a kept checkpoint: from its name for `checkpoint-30`, and from its score file for
+/// Returns the iteration of a kept checkpoint: from its name for `checkpoint-30` and `checkpoint-end-30`, and from its score file for
 /// `checkpoint-best`.
-fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
-    kept.strip_prefix(KEPT)?.parse().ok().or_else(|| {
+pub(crate) fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
+    kept.strip_prefix(KEPT_END).or(kept.strip_prefix(KEPT))?.parse().ok().or_else(|| {
         let score: serde_json::Value = RunDir::new(run).json(Path::new(kept).join(SCORE)).ok()?;
         score["iteration"].as_u64()?.try_into().ok()
     })

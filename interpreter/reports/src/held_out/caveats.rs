@@ -40,7 +40,7 @@ impl HeldOut {
             let sentence = match decline.iterations[0] {
                 0 => format!("the model was better before training: {name} has changed by {decline}"),
                 best => format!(
-                    "{name} was best at iteration {best}, with {}, and has since changed by {decline}; `--keep-best {name}` keeps the best model",
+                    "{name} was best at iteration {best}, with {}, and has since changed by {decline}",
                     metric(decline.means[0])
                 ),
             };

@@ -24,7 +24,7 @@ pub use gain::Gain;
 use gain::Pair;
 pub use page::{lead, section};
 pub use sources::section as by_source;
-use tasks::TaskResult;
+pub(crate) use tasks::TaskResult;
 pub(crate) use terminal::on_one_line;
 
 /// Prompts that are shown of each kind.

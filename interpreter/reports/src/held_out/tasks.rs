@@ -20,7 +20,7 @@ pub(crate) struct TaskResult {
 
 impl TaskResult {
     /// The results of the tasks that have any of the evaluation `metrics`, the worst first.
-    pub(super) fn all(
+    pub(crate) fn all(
         facts: &MetricFacts,
         metrics: &[&str],
         gain_of: impl Fn(&str) -> Option<Gain>,

@@ -1,25 +1,35 @@
-//! Atomic publication of directories: each is written under a staging name in the run directory, and renamed.
+//! Atomic publication of directories: each is written under a staging name in the run directory, and renamed. The user's
+//! files in the directory that it replaces are carried over.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use rlhf_base::untrusted;
-use rlhf_plan::job::{REPLACED, STAGING};
+use rlhf_base::saved_files::is_weights;
+use rlhf_base::user_files::{self, Contents, FolderKind};
+use rlhf_base::{disk, progress, untrusted};
+use rlhf_plan::job::{Event, REPLACED, STAGING};
 
+use crate::events;
 use crate::fault::{Fault, Result};
 
 /// Makes `<out>/<name>` atomically, on one rank. `write` fills an empty directory.
-pub fn write_whole(out: &Path, name: &str, write: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+pub fn write_whole(
+    out: &Path,
+    name: &str,
+    kind: FolderKind,
+    write: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
     let staging = out.join(format!("{STAGING}{name}"));
     let written = untrusted::folder(&staging).map_err(Fault::from).and_then(|()| write(&staging));
-    publish(&staging, &out.join(name), written)
+    publish(out, &staging, &out.join(name), kind, written)
 }
 
 /// Renames `staging` to `target` if it was `written`, and removes it otherwise. An earlier directory at `target` survives
 /// any failure.
-pub fn publish(staging: &Path, target: &Path, written: Result<()>) -> Result<PathBuf> {
-    let published = written.and_then(|()| Ok(put_in_place(staging, target)?));
+pub fn publish(out: &Path, staging: &Path, target: &Path, kind: FolderKind, written: Result<()>) -> Result<PathBuf> {
+    let published = written.and_then(|()| Ok(replace(out, staging, target, kind)?));
     // `staging` now holds an unfinished save or the replaced one. If this fails, the next launch removes it.
     let _ = fs::remove_dir_all(staging);
 
@@ -35,6 +45,12 @@ pub fn publish(staging: &Path, target: &Path, written: Result<()>) -> Result<Pat
     })
 }
 
+/// Removes a saved directory, except for the user's files.
+pub fn remove(out: &Path, folder: &Path, kind: FolderKind) -> io::Result<()> {
+    let trash = disk::unused_path(out, &format!("{STAGING}removed"));
+    user_files::remove(out, folder, kind, &trash).map(note)
+}
+
 /// Removes the unfinished saves of earlier starts.
 pub fn remove_unfinished(out: &Path) {
     for entry in fs::read_dir(out).into_iter().flatten().flatten() {
@@ -42,6 +58,69 @@ pub fn remove_unfinished(out: &Path) {
             // A failure only wastes disk space.
             let _ = fs::remove_dir_all(entry.path());
         }
+    }
+}
+
+/// [`put_in_place`] for a saved directory, in which the user may have files.
+fn replace(out: &Path, staging: &Path, target: &Path, kind: FolderKind) -> io::Result<()> {
+    let users = Contents::of(out, target, kind)?.users;
+    if users.is_empty() {
+        return put_in_place(staging, target);
+    }
+
+    // A state has no place for other files, and other weights would be loaded instead of the new ones.
+    let new = Contents::of(out, staging, kind)?;
+    let may_stay = |entry: &&PathBuf| kind != FolderKind::State && !is_weights(entry) && !new.own.contains(entry);
+
+    // With these links, the user's files are in place at every moment. Without them, they return after the exchange.
+    for entry in users.iter().filter(may_stay) {
+        let _ = link_tree(&target.join(entry), &staging.join(entry));
+    }
+
+    // The exchange takes place under a name that no later start removes, so a kill loses nothing.
+    let aside = user_files::unused_path(out, target)?;
+    fs::rename(staging, &aside)?;
+    if let Err(error) = put_in_place(&aside, target) {
+        // `aside` holds the earlier directory if only the last sync has failed.
+        note(Contents::of(out, &aside, kind)?.clear(&aside));
+        return Err(error);
+    }
+
+    let earlier = Contents::of(out, &aside, kind)?;
+    for entry in earlier.users.iter().filter(may_stay) {
+        // An entry that cannot return stays in `aside`, and the note says so.
+        let _ = move_back(&aside.join(entry), &target.join(entry));
+    }
+    note(earlier.clear(&aside));
+    Ok(())
+}
+
+/// Hard-links a file or a whole directory. It never copies, since the user's files may be as large as the model.
+fn link_tree(from: &Path, to: &Path) -> io::Result<()> {
+    let metadata = from.symlink_metadata()?;
+    if !metadata.is_dir() {
+        return fs::hard_link(from, to);
+    }
+
+    DirBuilder::new().mode(metadata.permissions().mode() | 0o700).create(to)?;
+    progress::advance();
+    fs::read_dir(from)?.flatten().try_for_each(|entry| link_tree(&entry.path(), &to.join(entry.file_name())))
+}
+
+/// Moves an entry into the place of its [`link_tree`], so that a directory keeps its identity and its latest changes.
+fn move_back(original: &Path, linked: &Path) -> io::Result<()> {
+    if original.symlink_metadata()?.is_dir() {
+        put_in_place(original, linked)?;
+        return fs::remove_dir_all(original);
+    }
+    // Renaming a file to another of its names leaves both.
+    fs::rename(original, linked)?;
+    fs::remove_file(original)
+}
+
+fn note(moved: Option<String>) {
+    if let Some(moved) = moved {
+        events::emit(Event::Note { text: format!("keep  {moved}") });
     }
 }
 

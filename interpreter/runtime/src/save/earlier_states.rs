@@ -8,11 +8,12 @@ use std::sync::Once;
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use rlhf_base::user_files::FolderKind;
 use rlhf_base::{disk, kept_states, untrusted};
 use rlhf_graph::display::number;
 use rlhf_plan::job::{Event, Job, PROGRAM, RESUME, STAGING};
 
-use super::directory::publish;
+use super::directory::{publish, remove};
 use crate::events;
 use crate::fault::{Fault, Result};
 
@@ -49,12 +50,10 @@ impl EarlierStates {
         }
     }
 
-    /// Removes states if that makes room for a save as large as the `folders` that it replaces.
-    pub fn make_room<'f>(&self, folders: impl Iterator<Item = &'f str>) {
+    /// Removes states if that makes room for a save of so many bytes.
+    pub fn make_room(&self, needed: u64) {
         let states = self.out.join(kept_states::FOLDER);
         let Some(free) = disk::free_bytes(&states) else { return };
-        let needed: u64 = folders.map(|name| all_bytes(&self.out.join(name))).sum();
-
         if needed > free
             && let Some(allowed) = unshared_bytes(&states).checked_sub(needed - free)
         {
@@ -95,7 +94,8 @@ impl EarlierStates {
         let staging = self.out.join(format!("{STAGING}kept-{iteration}"));
         let linked = untrusted::folder(&self.out.join(kept_states::FOLDER))
             .and_then(|()| disk::link_as(&self.out.join(RESUME), &staging));
-        publish(&staging, &kept_states::path(&self.out, iteration), linked.map_err(Fault::from)).map(drop)
+        let target = kept_states::path(&self.out, iteration);
+        publish(&self.out, &staging, &target, FolderKind::State, linked.map_err(Fault::from)).map(drop)
     }
 
     fn thin(&self) -> Result<()> {
@@ -122,12 +122,10 @@ impl EarlierStates {
         disk::free_bytes(&self.out).map_or(u64::MAX, |free| (DISK_SHARE * free.saturating_add(taken) as f64) as u64)
     }
 
-    /// Removes the most dispensable of some states. It is renamed first, so that no branch begins from a part of it.
+    /// Removes the most dispensable of some states.
     fn remove_one(&self, iterations: &[usize]) -> io::Result<Option<usize>> {
         let Some(iteration) = most_dispensable(iterations) else { return Ok(None) };
-        let removed = self.out.join(format!("{STAGING}removed-{iteration}"));
-        fs::rename(kept_states::path(&self.out, iteration), &removed)?;
-        fs::remove_dir_all(removed).map(|()| Some(iteration))
+        remove(&self.out, &kept_states::path(&self.out, iteration), FolderKind::State).map(|()| Some(iteration))
     }
 }
 
@@ -143,12 +141,12 @@ fn most_dispensable(iterations: &[usize]) -> Option<usize> {
     Some(points.windows(3).min_by(|a, b| cost(a).total_cmp(&cost(b))).map_or(newest, |around| around[1]))
 }
 
-fn all_bytes(folder: &Path) -> u64 {
+pub(super) fn all_bytes(folder: &Path) -> u64 {
     files(folder).iter().map(fs::Metadata::len).sum()
 }
 
 /// The bytes that removing a folder would free.
-fn unshared_bytes(folder: &Path) -> u64 {
+pub(super) fn unshared_bytes(folder: &Path) -> u64 {
     files(folder).iter().filter(|file| file.nlink() == 1).map(fs::Metadata::len).sum()
 }
 

@@ -36,13 +36,14 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use rlhf_base::user_files::FolderKind;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::ModelId;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::estimate::lengths::RunLengths;
-use rlhf_plan::job::Report;
+use rlhf_plan::job::{Report, Score};
 use rlhf_plan::program::CopyId;
 
 use crate::events;
@@ -55,7 +56,6 @@ use export::{Export, SourceCheckpoint};
 pub use lengths::run_lengths;
 pub use logs::RunLogs;
 pub use resume_state::{Cursors, Position, ResumeState, StoredResponses};
-use retention::Score;
 pub use samples::{rewards_by_source, sample_lines};
 use snapshot::StateKind;
 pub use snapshot::TrainingState;
@@ -155,13 +155,17 @@ impl<'a> Saver<'a> {
     }
 
     /// Records that the evaluations after an iteration are done. Their `report`, if any, is logged and gives the score
-    /// for `--keep-best`, unless its reward failed on all `rows`: their substitute is 0, which may beat every real score.
+    /// for the best checkpoint, unless its reward failed on all `rows`: their substitute is 0, which may beat every real score.
     pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>, rows: &[EvalRow]) {
         self.evaluated = Some(iteration);
-        if let Some(report) = report {
-            self.score =
-                Score::of(self.setup.job, report).filter(|score| !evaluation::all_failed(rows, score.metric()));
-            self.log_metrics("eval", report);
+        let Some(report) = report else { return };
+        let has_failed = |metric: &&str| evaluation::all_failed(rows, metric);
+        self.score =
+            Score::of(&self.setup.job.keep, report).filter(|score| !score.criterion.metrics().iter().any(has_failed));
+        self.log_metrics("eval", report);
+
+        if let Some(Err(fault)) = self.score_at(0).map(|score| self.writers.retention.started(&score)) {
+            self.setup.warn(fault);
         }
     }
 
@@ -327,7 +331,7 @@ impl<'a> Saver<'a> {
 
         let base = read_model(self.setup, id, dtype, &ModelPart::whole())?;
         let source = SourceCheckpoint::of(self.setup, id);
-        directory::write_whole(out, &name, |dir| export::write(dir, &base, source)).map(drop)
+        directory::write_whole(out, &name, FolderKind::Model, |dir| export::write(dir, &base, source)).map(drop)
     }
 }
 

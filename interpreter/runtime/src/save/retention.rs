@@ -1,73 +1,43 @@
-//! Checkpoint retention: `--keep` and `--keep-best`.
+//! Checkpoint retention: the best checkpoint, and `--keep`.
 //!
-//! Kept checkpoints are hard links to the files of a save. That is safe because a save writes new files and never changes old ones.
+//! The weights of a kept checkpoint are hard links to those of a save. That is safe because a save writes new files and never
+//! changes old ones.
+//!
+//! A best checkpoint that `--keep-best` has not asked for never fails a run: it yields to a save that lacks room.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rlhf_base::saved_files::SavedFiles;
+use rlhf_base::user_files::FolderKind;
 use rlhf_base::{disk, untrusted};
-use rlhf_plan::job::{BEST, Criterion, EARLIER_BEST, Event, Job, KEPT, Keep, METRICS, Report, SCORE};
-use serde::{Deserialize, Serialize};
+use rlhf_plan::job::{BEST, EARLIER_BEST, Event, Job, KEPT, Keep, METRICS, SCORE, Score, UNKEPT_SCORE};
 
-use super::directory::write_whole;
+use super::directory::{remove, write_whole};
+use super::earlier_states::unshared_bytes;
 use super::export::write_json;
 use crate::events;
 use crate::fault::Result;
 
-/// Decides which saves of a run stay.
+/// The most bytes that are copied for the default best checkpoint on a disk without hard links. Rank 0 copies them alone, and the
+/// next save waits for it.
+const MAX_COPIED_BYTES: u64 = 2_000_000_000;
+
+/// Decides which saves of a run stay, on rank 0.
+#[derive(Clone)]
 pub struct Retention {
     keep: Keep,
     out: PathBuf,
-    /// The score of the checkpoint in [`BEST`].
-    best: Option<Score>,
-}
-
-/// The value of an evaluation by which checkpoints are compared.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct Score {
-    criterion: Criterion,
-    value: f64,
-    pub iteration: usize,
-}
-
-impl Score {
-    /// The score in an evaluation's report, if the job keeps the best checkpoint.
-    pub fn of(job: &Job, report: &Report) -> Option<Score> {
-        let criterion = job.keep.best.clone()?;
-        let (Criterion::Max(metric) | Criterion::Min(metric)) = &criterion;
-        Some(Score { value: (*report.metrics.get(metric)?)?, criterion, iteration: report.iteration })
-    }
-
-    /// The name of the metric.
-    pub fn metric(&self) -> &str {
-        let (Criterion::Max(metric) | Criterion::Min(metric)) = &self.criterion;
-        metric
-    }
-
-    /// Whether it is strictly better, so that of equal checkpoints the earlier stays.
-    fn beats(&self, other: &Score) -> bool {
-        match self.criterion {
-            Criterion::Max(_) => self.value > other.value,
-            Criterion::Min(_) => self.value < other.value,
-        }
-    }
 }
 
 impl Retention {
-    /// A resumed run has to beat the best of its earlier starts.
     pub fn new(job: &Job) -> Retention {
-        let out = PathBuf::from(&job.out);
-        let stored = job.resume.as_ref().and_then(|_| untrusted::read(&out.join(BEST).join(SCORE)).ok());
-        let best: Option<Score> = stored.and_then(|text| serde_json::from_str(&text).ok());
-        Retention {
-            best: best.filter(|best| Some(&best.criterion) == job.keep.best.as_ref()),
-            keep: job.keep.clone(),
-            out,
-        }
+        Retention { keep: job.keep.clone(), out: PathBuf::from(&job.out) }
     }
 
     /// Renames the best checkpoint so far, since it cannot be compared with later ones.
     pub fn restart_best(&self) -> Result<()> {
+        self.forget_unkept();
         let best = self.out.join(BEST);
         if best.exists() {
             fs::rename(best, disk::unused_path(&self.out, EARLIER_BEST))?;
@@ -78,26 +48,110 @@ impl Retention {
         Ok(())
     }
 
-    /// Whether a score beats that of [`BEST`], or that folder was set aside.
+    /// Whether a score is the best of all starts of the run. Of equal ones, `--keep-best` keeps the earlier. By default the later
+    /// one counts, since the latest models take no room of their own.
     pub fn is_best(&self, score: &Score) -> bool {
-        self.best.as_ref().is_none_or(|best| score.beats(best) || !self.out.join(BEST).exists())
+        let unkept = self.read_score(UNKEPT_SCORE).filter(|_| self.is_default());
+        let best = unkept.or_else(|| self.kept_score()).filter(|best| best.criterion == score.criterion);
+        best.is_none_or(|best| if self.is_default() { !best.beats(score) } else { score.beats(&best) })
+    }
+
+    /// Records the score of the starting models, which need no copy. By default a checkpoint has to reach it.
+    pub fn started(&self, score: &Score) -> Result<()> {
+        if self.is_default() { self.record_unkept(score) } else { Ok(()) }
     }
 
     /// Keeps the directories that were just saved, if they are to stay, and removes the expired ones.
-    pub fn saved(&mut self, iteration: usize, score: Option<Score>, models: &[PathBuf]) -> Result<()> {
+    pub fn saved(&self, iteration: usize, score: Option<&Score>, models: &[PathBuf]) -> Result<()> {
         if iteration == 0 {
             return Ok(());
         }
 
-        let link_models = |dir: &Path| Ok(models.iter().try_for_each(|model| disk::link_into(model, dir))?);
         if let Some(score) = score.filter(|score| self.is_best(score)) {
-            write_whole(&self.out, BEST, |dir| link_models(dir).and_then(|()| write_json(&dir.join(SCORE), &score)))?;
-            self.best = Some(score);
+            match self.keep_best(score, models) {
+                Err(fault) if self.is_default() => events::emit(fault.warning()),
+                kept => kept?,
+            }
         }
         if self.keep.last > 0 {
-            write_whole(&self.out, &format!("{KEPT}{iteration}"), link_models)?;
+            let name = format!("{KEPT}{iteration}");
+            write_whole(&self.out, &name, FolderKind::Checkpoint, |dir| link_models(models, dir))?;
         }
         self.prune(iteration, models)
+    }
+
+    /// Removes a default best checkpoint if that makes room for so many bytes.
+    pub fn make_room(&self, needed: u64) {
+        if let Some(free) = disk::free_bytes(&self.out).filter(|free| *free < needed) {
+            self.yield_to_save(needed - free);
+        }
+    }
+
+    /// Removes a default best checkpoint that has weights of its own and frees the `missing` bytes. One of an earlier measure goes
+    /// first.
+    pub fn yield_to_save(&self, missing: u64) {
+        let frees_room = |name: &String| {
+            let folder = self.out.join(name);
+            let models = fs::read_dir(&folder).into_iter().flatten().flatten().map(|model| model.path());
+            let freed = unshared_bytes(&folder);
+            freed >= missing && 2 * freed > saved_bytes(models)
+        };
+        let names =
+            fs::read_dir(&self.out).into_iter().flatten().flatten().flat_map(|entry| entry.file_name().into_string());
+        let is_earlier = |name: &String| {
+            name.rsplit_once('-')
+                .is_some_and(|(prefix, number)| prefix == EARLIER_BEST && number.parse::<u32>().is_ok())
+        };
+        let mut candidates = names.filter(is_earlier).chain([BEST.into()]).filter(|_| self.is_default());
+        let Some(name) = candidates.find(frees_room) else { return };
+
+        // Later models still have to reach this score. A full disk has room for its new name, but not for a copy.
+        if name == BEST {
+            let _ = fs::rename(self.out.join(BEST).join(SCORE), self.out.join(UNKEPT_SCORE));
+        }
+        if remove(&self.out, &self.out.join(&name), FolderKind::Checkpoint).is_ok() {
+            events::emit(Event::Note { text: format!("keep  {name} is removed, to make room for a save") });
+        }
+    }
+
+    fn keep_best(&self, score: &Score, models: &[PathBuf]) -> Result<()> {
+        if self.kept_score().is_some_and(|kept| kept.criterion != score.criterion) {
+            self.restart_best()?;
+        }
+
+        let is_large = saved_bytes(models.iter().cloned()) > MAX_COPIED_BYTES;
+        if self.is_default() && is_large && !disk::has_hard_links(&self.out) {
+            let text = format!("keep  no {BEST}: this disk has no hard links; `--keep-best METRIC` makes copies");
+            events::emit(Event::Note { text });
+            return self.record_unkept(score);
+        }
+
+        let write = |dir: &Path| link_models(models, dir).and_then(|()| write_json(&dir.join(SCORE), score));
+        write_whole(&self.out, BEST, FolderKind::Checkpoint, write)?;
+        self.forget_unkept();
+        Ok(())
+    }
+
+    /// Whether the best checkpoint is kept without a request.
+    fn is_default(&self) -> bool {
+        self.keep.default_best.is_some()
+    }
+
+    fn kept_score(&self) -> Option<Score> {
+        self.read_score(Path::new(BEST).join(SCORE))
+    }
+
+    fn read_score(&self, file: impl AsRef<Path>) -> Option<Score> {
+        serde_json::from_str(&untrusted::read(&self.out.join(file)).ok()?).ok()
+    }
+
+    fn record_unkept(&self, score: &Score) -> Result<()> {
+        Ok(disk::put(&self.out.join(UNKEPT_SCORE), format!("{:#}", serde_json::json!(score)).as_bytes())?)
+    }
+
+    fn forget_unkept(&self) {
+        // Mostly there is no such file.
+        let _ = fs::remove_file(self.out.join(UNKEPT_SCORE));
     }
 
     /// Removes all but the latest `--keep` checkpoints up to `iteration`. Later ones stay until a resumed run reaches
@@ -121,8 +175,17 @@ impl Retention {
         let mut kept: Vec<(usize, PathBuf)> = numbered.collect();
         kept.sort();
         for (_, path) in kept.iter().rev().skip(self.keep.last) {
-            fs::remove_dir_all(path)?;
+            remove(&self.out, path, FolderKind::Checkpoint)?;
         }
         Ok(())
     }
+}
+
+fn link_models(models: &[PathBuf], dir: &Path) -> Result<()> {
+    let link = |model: &PathBuf| SavedFiles::link(model, &dir.join(model.file_name().unwrap_or_default()));
+    Ok(models.iter().try_for_each(link)?)
+}
+
+fn saved_bytes(models: impl Iterator<Item = PathBuf>) -> u64 {
+    models.flat_map(|model| SavedFiles::of(&model)).map(|files| files.bytes()).sum()
 }

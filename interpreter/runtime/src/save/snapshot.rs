@@ -9,13 +9,12 @@ use std::sync::Arc;
 use rlhf_base::files;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_graph::{Base, ModelId, NodeId};
-use rlhf_plan::job::{END_STATE, Job, RESUME};
+use rlhf_plan::job::{END_STATE, Job, RESUME, Score};
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};
 
 use super::contents::{Directory, DirectoryKind, PartInfo, ResumeFiles};
 use super::resume_state::{Position, response_vectors};
-use super::retention::Score;
 use super::stored_rows::RowRecords;
 use super::writers::{Save, Writers};
 use super::{Saver, base_folder};

@@ -5,14 +5,16 @@
 //! have reported. A rank with fake peers does the same work for its own files, but discards their bytes.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use rlhf_base::saved_files::SavedFiles;
+use rlhf_base::user_files::FolderKind;
 use rlhf_base::{owner, progress};
 use rlhf_comm::alone::Alone;
 use rlhf_comm::{Group, World};
 use rlhf_kernels::philox;
-use rlhf_plan::job::{BEST, Event, ITERATION, Job, RESUME, STAGING};
+use rlhf_plan::job::{BEST, Event, ITERATION, Job, RESUME, STAGING, Score};
 use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,9 +22,9 @@ use tch::{Device, Tensor};
 
 use super::contents::{Directory, DirectoryKind, PartInfo, WritablePart, WrittenFiles};
 use super::directory;
-use super::earlier_states::EarlierStates;
+use super::earlier_states::{EarlierStates, all_bytes};
 use super::export::write_json;
-use super::retention::{Retention, Score};
+use super::retention::Retention;
 use crate::events;
 use crate::fault::{Fault, FaultKind, Result, guarded};
 use crate::model::Rectangle;
@@ -40,7 +42,7 @@ pub struct Writers {
     saves: AtomicUsize,
     /// Bytes of the tensors in the files that this rank has written.
     pub saved_bytes: AtomicU64,
-    retention: Arc<Mutex<Retention>>,
+    pub(super) retention: Retention,
     earlier_states: Arc<EarlierStates>,
     /// The id in the lock of the run directory, on rank 0.
     owner: Option<String>,
@@ -69,7 +71,7 @@ impl Writers {
             token: philox::hash(&format!("{now:?} {pid}")),
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
-            retention: Arc::new(Mutex::new(Retention::new(job))),
+            retention: Retention::new(job),
             earlier_states: Arc::new(EarlierStates::of(job)),
             owner: if world.rank() == 0 { job.owner.clone() } else { None },
         };
@@ -127,8 +129,7 @@ impl Writers {
 
     /// [`Retention::restart_best`], on rank 0.
     pub fn restart_best(&self) -> Result<()> {
-        let retention = self.retention.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.group.group_rank() == 0 { retention.restart_best() } else { Ok(()) }
+        if self.group.group_rank() == 0 { self.retention.restart_best() } else { Ok(()) }
     }
 
     /// The id of the next save. It is the same on all ranks while no save is in progress.
@@ -140,7 +141,8 @@ impl Writers {
     pub fn write(&self, save: &Save, fetch: FetchPart) -> Result<()> {
         if self.group.group_rank() == 0 {
             self.exit_if_replaced();
-            self.earlier_states.make_room(save.directories.iter().map(|directory| directory.name.as_str()));
+            self.earlier_states
+                .make_room(save.directories.iter().map(|directory| self.expected_bytes(directory)).sum());
         }
 
         let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
@@ -165,6 +167,10 @@ impl Writers {
         let model_count = save.directories.iter().filter(is_model).count();
 
         for directory in &save.directories {
+            if self.group.group_rank() == 0 {
+                self.retention.make_room(self.expected_bytes(directory));
+            }
+
             let dir = staging.join(&directory.name);
             let target = (!messages.is_fake()).then_some(&*dir);
             let written = write_files(&self.can_write, directory, target, fetch, &mut messages)?.inspect(|files| {
@@ -181,11 +187,14 @@ impl Writers {
             };
             let mut completed = directory.complete(&dir, receipts);
             if completed.is_ok() && is_model(&directory) {
-                completed = write_json(&dir.join(ITERATION), &serde_json::json!({ "iteration": save.iteration }));
+                completed = write_json(&dir.join(ITERATION), &serde_json::json!({ "iteration": save.iteration }))
+                    .and_then(|()| Ok(SavedFiles::record(&dir)?));
             }
 
             self.exit_if_replaced();
-            let published = directory::publish(&dir, &self.out.join(&directory.name), completed).and_then(|path| {
+            let kind = if is_model(&directory) { FolderKind::Model } else { FolderKind::State };
+            let target = self.out.join(&directory.name);
+            let published = directory::publish(&self.out, &dir, &target, kind, completed).and_then(|path| {
                 if directory.name == RESUME {
                     self.earlier_states.saved(save.iteration);
                 }
@@ -198,26 +207,35 @@ impl Writers {
                 if models.len() < model_count {
                     return Ok(());
                 }
-                let retention = self.retention.lock();
-                let mut retention = retention.unwrap_or_else(PoisonError::into_inner);
-                retention.saved(save.iteration, save.score.clone(), &models)
+                self.retention.saved(save.iteration, save.score.as_ref(), &models)
             });
             failure = failure.or(published.err());
         }
 
         // A quota shows only now.
         let lack_of_room = [Errno::NOSPC, Errno::DQUOT].map(|errno| FaultKind::Io(errno.raw_os_error()));
-        if failure.as_ref().is_some_and(|failure| lack_of_room.contains(&failure.kind)) {
-            self.earlier_states.yield_to_save();
+        if failure.as_ref().is_some_and(|failure| lack_of_room.contains(&failure.kind))
+            && !self.earlier_states.yield_to_save()
+        {
+            self.retention.yield_to_save(0);
         }
 
         if let Some((failure, score)) = failure.as_mut().zip(save.score.as_ref())
             && model_count > 0
-            && self.retention.lock().unwrap_or_else(PoisonError::into_inner).is_best(score)
+            && self.retention.is_best(score)
         {
             failure.diagnostic.message += &format!(", and {BEST} lacks iteration {}, the best so far", score.iteration);
         }
         Ok(failure)
+    }
+
+    /// The size of a directory, judged by the one that it replaces.
+    fn expected_bytes(&self, directory: &Directory) -> u64 {
+        let earlier = self.out.join(&directory.name);
+        match directory.content {
+            DirectoryKind::State(_) => all_bytes(&earlier),
+            _ => SavedFiles::of(&earlier).map_or(0, |model| model.bytes()),
+        }
     }
 
     /// Finds the ranks that share rank 0's file system. Rank 0 creates a directory, and each rank looks for it under

@@ -197,6 +197,19 @@ fn push_replaces_earlier_weights_in_one_commit() {
 }
 
 #[test]
+fn push_flag_uploads_only_the_files_of_the_run() {
+    let scene = Scene::new();
+    let (hub, rlhf) = hub(&scene, None);
+    assert_says(&rlhf(&[&RUN[..6], &["--iterations", "1"]].concat()), 0, &[]);
+    scene.write("run/policy/private/notes.txt", "");
+
+    assert_says(&rlhf(&["run", "--resume", "run", "--push", "me/tiny"]), 0, &[]);
+    let commit = &hub.lock().unwrap().commits[0];
+    assert!(commit.contains("README.md") && !commit.contains("notes.txt") && !commit.contains(".rlhf-files"));
+    assert!(scene.exists("run/policy/private/notes.txt"));
+}
+
+#[test]
 fn push_checks_the_token_before_training() {
     let scene = Scene::new();
     let (_, rlhf) = hub(&scene, Some(("create", Reply::Raw(401, "", json!({ "error": SECRET }).to_string()))));

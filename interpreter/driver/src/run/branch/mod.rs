@@ -120,9 +120,7 @@ impl Branch {
         );
         if options.keep_best.is_none() && keep::requested(options, &after, Some(&state.job)).is_err() {
             state.job.keep.best = None;
-            notices.push(
-                "the branch keeps no best checkpoint, since it lacks the metric of its parent's `--keep-best`".into(),
-            );
+            notices.push("the branch lacks the metric of its parent's `--keep-best`, so that flag is dropped".into());
         }
         adapt_job(&mut state.job, &before, after, &differences);
         state.job.templates.retain(|path, _| files::find(&program.folder, path).is_none());
