@@ -37,11 +37,10 @@ def train(folder: Path) -> None:
     # Plain text ends with a token that the base knows.
     (folder / "plain.jsonl").write_text(json.dumps({"prompt": QUESTION, "completion": ANSWER}))
     plain = sft.replace("rows.jsonl", "plain.jsonl form=plain")
-    assert "R421" not in shell(f"{plain} steps=1 --no-save --out plain", folder).stderr
+    assert "trains the rows" not in shell(f"{plain} steps=1 --no-save --out plain", folder).stderr
 
-    warnings = shell(f"{sft} steps=1 --no-save --out frozen --json", folder).stdout
-    [advice] = re.findall(r"`(policy\.lora\.tokens=.*?)`", warnings.replace('\\"', '"'))
-    said = shell(f"{sft} steps=30 {advice} --out runs/sft-1", folder).stderr
+    said = shell(f"{sft} steps=30 --out runs/sft-1", folder).stderr
+    assert "trains the rows" in said, said
     assert "R42" not in said and "unused" not in said, said
 
 

@@ -4,7 +4,6 @@ python tests/reference/saved_models.py RLHF interpreter/runtime/tests/fixtures
 """
 
 import json
-import re
 import shlex
 import sys
 import tempfile
@@ -15,7 +14,7 @@ import torch
 from adapter_runs import Scene
 from executable import call
 from family_training import ANSWER, DATA, END, PROMPT, load, prepare
-from peft import LoraConfig, get_peft_model
+from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file, save_file
 
 SAMPLING = """
@@ -91,24 +90,20 @@ def leftovers(scene: Scene) -> None:
 
 
 def untrained_end(scene: Scene) -> None:
-    """The end token shares its row with three others. It is named, and the advice makes the model stop."""
+    """The end token shares its row with three others. LoRA trains that row, so the model stops, in PEFT too."""
     model = load(scene.folder / "model")
     model.lm_head.weight.data[45:48] = model.lm_head.weight.data[END].clone()
     model.save_pretrained(scene.folder / "model")
 
-    def end_probability(out: str) -> float:
-        logits = load(scene.folder / out / "policy")(torch.tensor([PROMPT + ANSWER])).logits
-        return float(logits[0, -1].softmax(-1)[END].item())
+    sft = shlex.split("run sft base=./model demos=rows.jsonl form=plain limit=16 batch=1 lora=8 lr=3e-2 steps=60")
+    scene.command(*sft, "--threads=1", "--iterations=30", "--layout=t2", "--out", "learned")
+    assert "R421" not in scene.command("run", "--resume", "learned")
 
-    sft = shlex.split(
-        "run sft base=./model demos=rows.jsonl form=plain limit=16 batch=1 lora=8 lr=3e-2 steps=60 --threads 1"
-    )
-    said = scene.command(*sft, "--out", "frozen")
-    assert "R421" in said and "3 other tokens" in said and end_probability("frozen") <= 0.25, said
-
-    [advice] = re.findall(r"`(policy\.lora\.tokens=.*?)`", said)
-    assert "R421" not in scene.command(*sft, *shlex.split(advice), "--out", "learned")
-    assert end_probability("learned") > 0.9
+    tokens = torch.tensor([PROMPT + ANSWER])
+    merged = load(scene.folder / "learned/policy")(tokens).logits
+    adapted = PeftModel.from_pretrained(model, scene.folder / "learned/policy-adapter")(tokens).logits
+    assert merged[0, -1].softmax(-1)[END] > 0.9
+    torch.testing.assert_close(adapted, merged, atol=1e-4, rtol=1e-4)
 
 
 def refusals(scene: Scene) -> None:

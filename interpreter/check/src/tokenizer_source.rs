@@ -45,9 +45,10 @@ impl TokenizerSource {
     pub fn of(graph: &Graph, model: ModelId, folder: &Path) -> Option<TokenizerSource> {
         // A model may inherit its `template:` from another, so find a model that declares it.
         let declared = graph.models.iter().find(|other| other.template.as_deref() == graph.template(model))?;
+        let adapter = rlhf_hub::adapter(graph.head(model).checkpoint()?, folder);
         Some(TokenizerSource {
             folder: rlhf_hub::local_tokenizer(graph.head(model).checkpoint()?, folder)?,
-            template: read_template(declared, folder).ok()?,
+            template: read_template(declared, folder).ok()?.or_else(|| rlhf_text::adapter::template(&adapter?)),
             base: rlhf_hub::local_config(graph.head(model).checkpoint()?, folder),
             image_tokens: graph.image_tokens(model),
         })

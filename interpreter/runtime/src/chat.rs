@@ -23,7 +23,9 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
     let dir = Path::new(&job.checkpoint);
     let adapter = job.adapter.as_deref().map(Path::new);
     let text_folder = files::text_folder(dir, adapter);
-    let tokenizer = Tokenizer::load(text_folder)?;
+    let source = adapter.and_then(rlhf_text::adapter::template);
+    let options = rlhf_text::TemplateOptions { time: None, source, base: Some(dir.into()) };
+    let tokenizer = Tokenizer::load_with(text_folder, options)?;
 
     let part = ModelPart { device: device::first(job.device)?, ..ModelPart::whole() };
     let checkpoint = Checkpoint::open(dir, adapter)?;

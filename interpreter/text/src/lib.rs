@@ -26,7 +26,7 @@ pub use split::thoughts::{answer_of, empty_thought, verdict_of};
 pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{
     EncodedExample, EndToken, Ending, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
-    decoded_tokens, is_unread,
+    adapter, decoded_tokens, is_unread,
 };
 
 /// Compiles a regular expression that is a constant of the source.

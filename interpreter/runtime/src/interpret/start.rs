@@ -118,7 +118,8 @@ impl<'a> Rank<'a> {
         let plain_calls = check_lengths(setup, &schedule, &engines)?;
         setup.check_vocabularies()?;
         setup.warn_of_assumed_positions();
-        setup.review_checkpoints(&plain_calls);
+        setup.review_checkpoints();
+        agree_on_added_tokens(setup, &resumed, &plain_calls, &comm)?;
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
 
@@ -176,6 +177,22 @@ impl<'a> Rank<'a> {
             guards: Guards::new(setup),
         })
     }
+}
+
+/// Settles the token rows that LoRA trains unasked. Rank 0 chooses them, so that all ranks lay out the same parameters.
+fn agree_on_added_tokens(setup: &Setup, resumed: &ResumeState, plain: &[NodeId], comm: &Communicator) -> Result<()> {
+    if setup.graph.models.iter().all(|model| model.lora.is_none()) {
+        return Ok(());
+    }
+
+    let choose = || setup.choose_added_tokens(&resumed.added_tokens, plain);
+    // Simulated peers send nothing.
+    let added = match setup.job.only_rank {
+        Some(_) => choose(),
+        None => broadcast_json(comm.all(), Vec::from_iter((setup.rank == 0).then(choose)))?.remove(0),
+    };
+    setup.added_tokens.get_or_init(|| added);
+    Ok(())
 }
 
 /// Warns once if a model on GPUs cannot use FlashAttention because of its soft cap, which libtorch's op does not take.

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_graph::{self as graph, Base, Graph, Init, ModelId, ModelKind, NodeKind};
+use rlhf_graph::{self as graph, Base, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::CopyId;
 use rlhf_plan::shared_base;
@@ -349,12 +349,10 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
             events::emit(Event::Note { text });
         }
     };
-    let is_trained = setup.graph.changes(id);
     let adapter = adapter(setup.job, id);
     let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
     let part = &ModelPart { base: base.into(), rounding: model_rounding(setup.job, id), ..part.clone() };
 
-    let mut has_scalar_head = setup.config(id).head == HeadKind::Scalar;
     let model = match declared.init {
         Init::Random => {
             note(format!("initialising {} randomly from {checkpoint}", declared.name));
@@ -373,8 +371,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
                 Some((_, Continuation::Merged(reason))) => text += &format!(", merged since {reason}"),
                 None => {}
             }
-            has_scalar_head = stored.has_scalar_head();
-            if head == HeadKind::Scalar && !has_scalar_head {
+            if head == HeadKind::Scalar && !stored.has_scalar_head() {
                 text += ", with a new `score.weight`";
             }
             note(text);
@@ -397,15 +394,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
             }
         }
     };
-    let model = model.map_err(|fault| fault.at(span))?;
-
-    if head == HeadKind::Scalar && !has_scalar_head && !is_trained && !is_origin(setup.graph, index) {
-        let name = &declared.name;
-        let message = format!("`{name}` gives random scores: `{checkpoint}` has no scalar head and nothing trains one");
-        let help = "use a trained reward model or critic, such as `runs/reward/judge`";
-        setup.warn(Fault::new(message).at(span).help(help));
-    }
-    Ok(model)
+    model.map_err(|fault| fault.at(span))
 }
 
 /// The warning that merging the adapter `checkpoint` loses a share of its change.
@@ -417,11 +406,6 @@ fn merge_loss_warning(checkpoint: &str, lost: f64, base: Base) -> Fault {
     let percent = 100.0 * lost;
     Fault::new(format!("merging `{checkpoint}` into {format} rounds away {percent:.0} % of its change"))
         .help(format!("a `lora:` with its rank and targets keeps a plain LoRA adapter separate from its base; {wider}"))
-}
-
-/// Whether another model is the frozen copy of this one.
-fn is_origin(graph: &Graph, index: usize) -> bool {
-    graph.models.iter().any(|model| matches!(model.kind, ModelKind::Frozen(origin) if origin.0 as usize == index))
 }
 
 /// Gives an MoE the weight of the load-balancing loss that its declaration asks for.

@@ -150,7 +150,7 @@ impl SourceCheckpoint {
             text: text_folder(setup.job, model).into(),
             tokenizer: setup.tokenizer(model).clone(),
             decoding: setup.decoding(model),
-            template: template(setup.job, model).cloned(),
+            template: template(setup.job, model),
             has_images: setup.reads_images(model),
             image_limit: setup.graph.image_tokens(model).and(setup.tokenizer(model).image_layout()),
             score_position: setup.score_rule(model).filter(|rule| !rule.is_assumed).map(|rule| rule.position),

@@ -61,6 +61,9 @@ pub struct ResumeState {
     /// Fingerprints of the checkpoints that a resumed run reads, by model. Since format 3.
     #[serde(default)]
     pub weights: BTreeMap<String, u32>,
+    /// By model: the tokens whose rows its `lora:` trains without listing them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_tokens: BTreeMap<String, Vec<u32>>,
     /// The states by name, as text that parses back to the same bits. The elements of a per-row state are separated by
     /// spaces.
     states: BTreeMap<String, String>,
@@ -273,6 +276,7 @@ impl Saver<'_> {
                 .collect(),
             held_out: Some(self.setup.held_out_digest),
             weights: self.weights.clone(),
+            added_tokens: self.setup.added_tokens.get().cloned().unwrap_or_default(),
             states: states.collect::<Result<_>>()?,
             rollouts: rollouts.iter().map(|node| graph.dag.node(NodeId(*node)).name.clone()).collect(),
             ..ResumeState::default()

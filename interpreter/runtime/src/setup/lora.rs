@@ -1,22 +1,23 @@
-//! The tokens whose rows a `lora:` trains, and R421 for an end token that needs to be among them.
+//! The tokens whose rows a `lora:` trains: those that it lists, and an untrained end token, without which the model cannot stop.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::targets::{Table, Targets, token_id};
 use rlhf_graph::diag::Code;
-use rlhf_graph::display::number::count;
-use rlhf_graph::{Lora, ModelId, NodeId, NodeKind, Scope};
-use rlhf_plan::job::Job;
+use rlhf_graph::{Init, Lora, ModelId, NodeId, NodeKind, Scope};
+use rlhf_plan::job::{Event, Job};
 
-use super::{Setup, continuation};
+use super::{Setup, adapter, continuation};
+use crate::events;
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, HeadKind, LoraConfig};
 
 impl Setup<'_> {
     /// A model's `lora:` with its tokens resolved to ids. If it continues an adapter, that adapter's trained tokens are
-    /// included.
+    /// included, and so are the [`Setup::added_tokens`].
     pub fn lora_config(&self, id: ModelId, lora: &Lora) -> Result<LoraConfig> {
         let declared = self.graph.model(id);
 
@@ -26,6 +27,7 @@ impl Setup<'_> {
             tokens.insert(resolved.map_err(|error| Fault::from(error).at(declared.span))?);
         }
         tokens.extend(&self.continued_tokens[id.0 as usize]);
+        tokens.extend(self.added_tokens.get().and_then(|added| added.get(&declared.name)).into_iter().flatten());
 
         Ok(LoraConfig {
             rank: lora.rank,
@@ -35,26 +37,56 @@ impl Setup<'_> {
         })
     }
 
-    /// R421 if LoRA cannot teach a model the token that ends its responses.
+    /// Chooses the [`Setup::added_tokens`], and says so. A model that continues from a resume state keeps those that are
+    /// `stored` there, since its tensors have no other rows. `plain_calls` are the calls whose prompts use no chat template.
+    pub fn choose_added_tokens(
+        &self,
+        stored: &BTreeMap<String, Vec<u32>>,
+        plain_calls: &[NodeId],
+    ) -> BTreeMap<String, Vec<u32>> {
+        let mut added = BTreeMap::new();
+        for (id, model) in (0..).map(ModelId).zip(&self.graph.models) {
+            let name = &model.name;
+            // A checkpoint that cannot be read fails on all ranks when it is loaded, with the better message.
+            let mut tokens = self.untrained_tokens(id, plain_calls).unwrap_or_default();
+            let texts = tokens.iter().filter_map(|token| self.tokenizer(id).text_of(*token));
+            let texts = Vec::from_iter(texts.map(|text| format!("`{text}`"))).join(", ");
+
+            if self.inherits(name) {
+                let kept = stored.get(name).cloned().unwrap_or_default();
+                if kept.is_empty() && !tokens.is_empty() {
+                    let message =
+                        format!("`{name}` cannot learn to stop: the rows of {texts} are untrained and frozen");
+                    let help =
+                        "its saved state has no such rows; a new run trains them, also with this run as its `base=`";
+                    self.warn(Fault::code(Code::UntrainedEndToken, message).help(help).at(model.span));
+                }
+                tokens = kept;
+            } else if !tokens.is_empty() {
+                let text = format!("lora  `{name}` also trains the rows of {texts}: its base has not learnt to stop");
+                events::emit(Event::Note { text });
+            }
+            if !tokens.is_empty() {
+                added.insert(name.clone(), tokens);
+            }
+        }
+        added
+    }
+
+    /// The untrained tokens of a model's chat template that its `lora:` leaves frozen, if its end token is among them.
     ///
     /// A token counts as untrained if its row of the LM head is almost equal to the rows of other tokens. While the
-    /// head is frozen, no hidden state can favour it over those. `plain_calls` are the calls whose prompts use no chat
-    /// template.
-    pub(super) fn untrained_end(
-        &self,
-        id: ModelId,
-        checkpoint: &Checkpoint,
-        plain_calls: &[NodeId],
-    ) -> Result<Option<Fault>> {
+    /// head is frozen, no hidden state can favour it over those.
+    fn untrained_tokens(&self, id: ModelId, plain_calls: &[NodeId]) -> Result<Vec<u32>> {
         let declared = self.graph.model(id);
         let shape = self.model_shape(id);
         let has_frozen_head =
             |lora: &&Lora| shape.head == HeadKind::Language && !Targets(&lora.targets).adapts(Table::Head, &shape);
         let Some(lora) = declared.lora.as_ref().filter(has_frozen_head) else {
-            return Ok(None);
+            return Ok(vec![]);
         };
-        if !self.graph.changes(id) {
-            return Ok(None);
+        if !self.graph.changes(id) || declared.init != Init::Checkpoint || declared.kind.checkpoint().is_none() {
+            return Ok(vec![]);
         }
 
         let tokenizer = self.tokenizer(id);
@@ -63,24 +95,11 @@ impl Setup<'_> {
         let candidates = BTreeSet::from_iter(tokenizer.template_tokens().into_iter().chain(ends.iter().copied()));
         let frozen = Vec::from_iter(candidates.into_iter().filter(|token| !trained.contains(token)));
 
+        let checkpoint = Checkpoint::open(Path::new(&self.job.checkpoints[id.0 as usize]), adapter(self.job, id))?;
         let equal_rows = checkpoint.equal_head_rows(&frozen)?;
-        let untrained = Vec::from_iter(frozen.into_iter().zip(equal_rows).filter(|(_, equal)| *equal > 0));
-        let Some(&(end, equal)) = untrained.iter().find(|(token, _)| ends.contains(token)) else {
-            return Ok(None);
-        };
-
-        let name = &declared.name;
-        let end = tokenizer.text_of(end).unwrap_or_default();
-        let texts = untrained.iter().filter_map(|(token, _)| tokenizer.text_of(*token));
-        let advised = serde_json::Value::from_iter(lora.tokens.iter().cloned().chain(texts));
-        let message = format!(
-            "`{name}` cannot learn to stop: its end token `{end}` is untrained, and LoRA leaves the LM head frozen"
-        );
-        let help = format!(
-            "the head has almost the same row for {}; train that row too with `{name}.lora.tokens='{advised}'`",
-            count(equal, "other token")
-        );
-        Ok(Some(Fault::code(Code::UntrainedEndToken, message).help(help)))
+        let untrained = frozen.into_iter().zip(equal_rows).filter(|(_, equal)| *equal > 0).map(|(token, _)| token);
+        let untrained = Vec::from_iter(untrained);
+        Ok(if untrained.iter().any(|token| ends.contains(token)) { untrained } else { vec![] })
     }
 
     /// The tokens that end the step's responses, in a model's tokenizer.

@@ -69,6 +69,8 @@ pub struct Setup<'a> {
     configs: Vec<Config>,
     /// By model: the tokens with trained rows in the adapter that it continues.
     continued_tokens: Vec<Vec<u32>>,
+    /// By a model's name: the untrained tokens whose rows its `lora:` trains too, once the ranks have agreed on them.
+    pub added_tokens: OnceLock<BTreeMap<String, Vec<u32>>>,
     score_rules: Vec<Option<ScoreRule>>,
     /// Whether a model reads the tokens of another, for the pairs compared so far.
     shared_vocabularies: RefCell<HashMap<(ModelId, ModelId), bool>>,
@@ -108,6 +110,7 @@ impl<'a> Setup<'a> {
             last: 0,
             tokenizers: tokenizers(job, &configs, template_time)?,
             continued_tokens: lora::continued_tokens(job)?,
+            added_tokens: OnceLock::new(),
             score_rules: score_rule::by_model(job, &configs)?,
             shared_vocabularies: RefCell::default(),
             configs,
@@ -291,13 +294,9 @@ fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Ar
         let dir = text_folder(job, id);
         let source = template(job, id);
         let image_tokens = job.graph.image_tokens(id);
-        let key = (dir, source, image_tokens);
-        if let Entry::Vacant(entry) = loaded.entry(key) {
-            let options = TemplateOptions {
-                time,
-                source: source.cloned(),
-                base: Some(job.checkpoints[id.0 as usize].clone().into()),
-            };
+        let key = (dir, source.clone(), image_tokens);
+        if let Entry::Vacant(entry) = loaded.entry(key.clone()) {
+            let options = TemplateOptions { time, source, base: Some(job.checkpoints[id.0 as usize].clone().into()) };
             let tokenizer = Tokenizer::load_with(dir, options).map_err(|error| Fault::from(error).at(model.span))?;
             let index = id.0 as usize;
             let tokenizer = tokenizer.with_images(ImageLayout::load(
@@ -315,9 +314,10 @@ fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Ar
     Ok(by_model)
 }
 
-/// The text of a model's `template:`.
-pub fn template(job: &Job, model: ModelId) -> Option<&String> {
-    job.templates.get(job.graph.template(model)?)
+/// The chat template that replaces the one in a model's [`text_folder`]: its `template:`, or else its adapter's.
+pub fn template(job: &Job, model: ModelId) -> Option<String> {
+    let given = job.graph.template(model).and_then(|path| job.templates.get(path));
+    given.cloned().or_else(|| rlhf_text::adapter::template(initial_adapter(job, model)?))
 }
 
 /// The folder of a model's tokenizer and chat template: that of its adapter, if that has its own.

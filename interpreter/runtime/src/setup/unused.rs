@@ -10,7 +10,7 @@ use rlhf_checkpoint::files;
 use rlhf_checkpoint::generation::SavedSettings;
 use rlhf_checkpoint::vision::processor::Processor;
 use rlhf_graph::diag::Code;
-use rlhf_graph::{Init, ModelId, NodeId};
+use rlhf_graph::{Init, ModelId};
 use rlhf_plan::job::Event;
 
 use super::{Setup, adapter, json_object, text_folder};
@@ -42,9 +42,8 @@ struct Clauses {
 }
 
 impl Setup<'_> {
-    /// Reports the unused parts and the untrained end tokens of all checkpoints. Only rank 0 reads anything.
-    /// `plain_calls` are those whose rows turn out to need no chat template.
-    pub fn review_checkpoints(&self, plain_calls: &[NodeId]) {
+    /// Reports the unused parts of all checkpoints. Only rank 0 reads anything.
+    pub fn review_checkpoints(&self) {
         if self.rank != 0 {
             return;
         }
@@ -52,15 +51,15 @@ impl Setup<'_> {
         let mut shown = HashSet::new();
         for id in (0..self.graph.models.len() as u32).map(ModelId) {
             // A checkpoint that cannot be read fails on all ranks when it is loaded, with the better message.
-            self.review(id, plain_calls, &mut shown).unwrap_or_default().into_iter().for_each(events::emit);
+            self.review(id, &mut shown).unwrap_or_default().into_iter().for_each(events::emit);
         }
     }
 
-    /// The messages about a model, without the clauses that were `shown` for its checkpoint already.
-    fn review(&self, id: ModelId, plain_calls: &[NodeId], shown: &mut HashSet<(String, String)>) -> Result<Vec<Event>> {
+    /// The message about a model, without the clauses that were `shown` for its checkpoint already.
+    fn review(&self, id: ModelId, shown: &mut HashSet<(String, String)>) -> Result<Option<Event>> {
         let declared = self.graph.model(id);
         let Some((name, span)) = declared.kind.checkpoint_at().filter(|_| declared.init == Init::Checkpoint) else {
-            return Ok(vec![]);
+            return Ok(None);
         };
         let checkpoint = Checkpoint::open(Path::new(&self.job.checkpoints[id.0 as usize]), adapter(self.job, id))?;
 
@@ -70,17 +69,12 @@ impl Setup<'_> {
         }
         let text = format!("`{name}`: {}", [&unexpected[..], &usual[..]].concat().join("; "));
 
-        let mut messages = vec![];
-        if !unexpected.is_empty() {
-            let help = "the model may differ from the one that its author ran; `rlhf explain R420` has the remedy for each kind";
-            messages.push(Fault::code(Code::UnusedCheckpointPart, text).at(span).help(help).warning());
-        } else if !usual.is_empty() {
-            messages.push(Event::Note { text });
+        if unexpected.is_empty() {
+            return Ok((!usual.is_empty()).then_some(Event::Note { text }));
         }
-
-        let untrained = self.untrained_end(id, &checkpoint, plain_calls).ok().flatten();
-        messages.extend(untrained.map(|fault| fault.at(declared.span).warning()));
-        Ok(messages)
+        let help =
+            "the model may differ from the one that its author ran; `rlhf explain R420` has the remedy for each kind";
+        Ok(Some(Fault::code(Code::UnusedCheckpointPart, text).at(span).help(help).warning()))
     }
 
     /// The dropout that the files of a trained model ask for, as `key: rate`.

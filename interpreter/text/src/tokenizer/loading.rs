@@ -240,7 +240,7 @@ fn set_post_processor(
 }
 
 /// The text of a token stored as a string or as an `AddedToken` object.
-fn content(token: &Json) -> Option<&str> {
+pub(super) fn content(token: &Json) -> Option<&str> {
     token.get("content").unwrap_or(token).as_str()
 }
 

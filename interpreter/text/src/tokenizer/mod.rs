@@ -1,5 +1,6 @@
 //! A model's tokenizer and chat template.
 
+pub mod adapter;
 mod dropped_fields;
 pub(crate) mod eos;
 mod example;

@@ -44,8 +44,8 @@ impl Checkpoint {
             let row = rows.get(index as i64);
             let distances = (&rows - &row).linalg_norm(2.0, [1i64].as_slice(), false, Kind::Float);
             let equal = distances.le_tensor(&(row.norm() * EQUAL_ROWS)).sum(Kind::Int64).int64_value(&[]);
-            // The token's own row does not count.
-            (equal as usize).saturating_sub(1)
+            // The token's own row does not count. A head whose rows are all equal is a placeholder, as in a benchmark.
+            if equal as usize == ids.len() { 0 } else { (equal as usize).saturating_sub(1) }
         };
         Ok(tokens.iter().map(|token| ids.binary_search(&i64::from(*token)).map_or(0, count_equal)).collect())
     }
