@@ -46,7 +46,10 @@ def shape_names() -> list[str]:
 
 
 def write_model(source: str, layers: int | None, folder: Path, cache: Path) -> None:
-    """Writes a checkpoint of a built-in shape, or like the one in the directory `source`."""
+    """Writes a checkpoint of a built-in shape, or like the one in the directory `source`.
+
+    The checkpoint of the param `judge_at` is a reward model, since a run refuses one without a scalar head.
+    """
     folder.mkdir(parents=True)
     if source in shape_names():
         config = read_json(SHAPES / f"{source}.json")
@@ -62,6 +65,9 @@ def write_model(source: str, layers: int | None, folder: Path, cache: Path) -> N
     else:
         raise ValueError(f"`{source}` is neither a directory with a config.json nor one of {', '.join(shape_names())}")
 
+    if folder.name == "judge_at":
+        classes = [name.replace("ForCausalLM", "ForSequenceClassification") for name in config["architectures"]]
+        config |= {"architectures": classes, "id2label": {"0": "LABEL_0"}}
     if layers is not None:
         keep_layers(config.get("text_config", config), layers)
     (folder / "config.json").write_text(json.dumps(config, indent=2))

@@ -443,14 +443,18 @@ class BadInput(Scene):
 
     def test_score_scales_images_for_the_reward_model_or_refuses_them(self):
         write_checkpoint(FIXTURES / "vision/idefics3", Path("tiled"), {})
-        write_program('model judge = scalar("./tiled", per: response)', reward="score(judge, roll)")
+        write_program(
+            'model judge = scalar("./tiled", per: response) // allow(D315): any head', reward="score(judge, roll)"
+        )
         reward = train("--iterations=1")[0]["reward"]
         self.assertAlmostEqual(train("--iterations=1", "--layout=d2")[0]["reward"], reward, places=5)
         edit_program("judge, roll", "judge, roll, prompt: chat(question)")
         self.assertNotAlmostEqual(train("--iterations=1")[0]["reward"], reward, places=5)
 
         write_checkpoint(FIXTURES / "qwen3", Path("text"), {})
-        write_program('model judge = scalar("./text", per: response)', reward="score(judge, roll)")
+        write_program(
+            'model judge = scalar("./text", per: response) // allow(D315): any head', reward="score(judge, roll)"
+        )
         self.assert_refused("D328", "row 1")
 
     def test_images_are_refused_without_a_tower_or_with_an_engine(self):

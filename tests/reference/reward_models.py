@@ -262,10 +262,11 @@ class Scores(unittest.TestCase):
             done = call(RLHF, "run", "p.rlhf")
             self.assertIn("M120", done.stdout + done.stderr)
 
-    def test_untrained_head_and_missing_template_warn(self) -> None:
-        for judge, warning in ("policy", "gives random scores"), ("base", "has no chat template"):
-            write_program(judge, sampling())
-            self.assertIn(warning, run())
+    def test_untrained_head_is_refused_and_missing_template_warns(self) -> None:
+        write_program("policy", sampling())
+        self.assertIn("D315", call(RLHF, "run", "p.rlhf").stderr)
+        write_program("base", sampling())
+        self.assertIn("has no chat template", run())
 
 
 if __name__ == "__main__":

@@ -58,6 +58,9 @@ pub fn resolve(
     }
 }
 
+/// The record of how a run has prompted the model that it uploaded.
+const PROMPTING: &str = "prompting.json";
+
 /// Returns the first required file that a repository's list lacks.
 fn first_missing(files: &[String], parts: Parts) -> Option<&'static str> {
     let has = |file: &str| files.iter().any(|listed| listed == file);
@@ -114,6 +117,8 @@ fn fetch(remote: Remote, id: &str, parts: Parts, weights: Weights) -> Result<Pat
     let shards =
         if wants_weights && !has(WEIGHTS) { directory::shards(&remote.text(INDEX)?) } else { Default::default() };
     let mut files = text_files(&remote.files);
+    // Checks find an adapter beside the weights by the first, and a new stage inherits from the second.
+    files.extend([ADAPTER_CONFIG, PROMPTING].into_iter().filter(|file| has(file)));
     if wants_weights {
         match has(WEIGHTS) {
             true => files.push(WEIGHTS),

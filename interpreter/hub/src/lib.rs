@@ -217,7 +217,7 @@ fn resolve_base(
     };
 
     let base = adapter_base(path, folder).map_err(unusable)?;
-    resolve(&base, span, folder, parts, observer)
+    resolve(&base, span, folder, parts, observer).map_err(|problem| Box::new(unloadable::of_base(*problem, path)))
 }
 
 /// Whether a name is written like a path rather than a hub id. The path need not exist.

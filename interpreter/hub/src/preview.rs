@@ -1,7 +1,7 @@
 //! Prefetch of the configurations and tokenizers of a program's hub models, so that checks run before any weights are
 //! downloaded.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rlhf_graph::Graph;
 use rlhf_graph::diag::Diagnostic;
@@ -9,7 +9,7 @@ use rlhf_graph::source::Span;
 
 use super::fetch::Weights;
 use super::progress::Observer;
-use super::{Parts, adapter, from_hub, is_id};
+use super::{Parts, adapter, from_hub, is_id, unloadable};
 
 /// A checkpoint on the hub that a program names, itself or as the base of an adapter.
 #[derive(Debug)]
@@ -18,6 +18,8 @@ pub struct HubModel {
     pub id: String,
     span: Span,
     parts: Parts,
+    /// The adapter that names it.
+    adapter: Option<PathBuf>,
 }
 
 /// A failed download of a checkpoint.
@@ -39,13 +41,14 @@ impl HubModel {
             let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
                 continue;
             };
-            let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir, folder).ok());
+            let adapter = adapter(checkpoint, folder);
+            let base = adapter.as_ref().and_then(|dir| adapter::base(dir, folder).ok());
             let id = base.unwrap_or_else(|| checkpoint.into());
 
             let parts = Parts::of(model);
             match models.iter_mut().find(|known| known.id == id) {
                 Some(known) if parts == Parts::All => known.parts = parts,
-                None if is_id(&id, folder) => models.push(HubModel { id, span, parts }),
+                None if is_id(&id, folder) => models.push(HubModel { id, span, parts, adapter }),
                 _ => {}
             }
         }
@@ -54,6 +57,11 @@ impl HubModel {
 
     /// Downloads the configuration and tokenizer into the cache; only the configuration if the model is unsupported.
     pub fn preview(&self, observer: &dyn Observer) -> Result<(), Unavailable> {
-        from_hub(&self.id, self.span, self.parts, Weights::Skip, observer).map(drop)
+        from_hub(&self.id, self.span, self.parts, Weights::Skip, observer).map(drop).map_err(|mut failure| {
+            if let Some(adapter) = &self.adapter {
+                *failure.diagnostic = unloadable::of_base(*failure.diagnostic, adapter);
+            }
+            failure
+        })
     }
 }

@@ -29,6 +29,35 @@ pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     Some(diagnostic(error, span))
 }
 
+/// Returns the error for a `checkpoint` whose whole weights in `dir` have an adapter beside them.
+///
+/// transformers applies such an adapter to these weights, and nothing tells whether they have it merged already. For a hub id,
+/// it applies the adapter to the base that this names, so only one that names its own repository would be lost here.
+pub fn stray_adapter(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
+    let config = rlhf_base::untrusted::read(&dir.join(files::ADAPTER_CONFIG)).ok()?;
+    let is_stray = if super::is_id(checkpoint, Path::new(".")) && files::is_snapshot(dir) {
+        let config: Value = serde_json::from_str(&config).ok()?;
+        config["base_model_name_or_path"].as_str() == checkpoint.split('@').next()
+    } else {
+        [files::ADAPTER_WEIGHTS, "adapter_model.bin"].iter().any(|name| dir.join(name).is_file())
+    };
+
+    let message = format!("`{checkpoint}` holds both a whole model and an adapter");
+    let help = "to apply the adapter, put its `adapter_*` files into a folder of their own, and name that folder. If the \
+                weights have it merged already, remove those files";
+    is_stray.then(|| Diagnostic::error(Code::UnusedCheckpointPart, span, message).help(help))
+}
+
+/// Adds to a problem with a checkpoint that the `adapter` has named it, since the user has not.
+pub fn of_base(mut problem: Diagnostic, adapter: &Path) -> Diagnostic {
+    let config = adapter.join(files::ADAPTER_CONFIG);
+    let origin =
+        format!("`base_model_name_or_path` in {} names it; correct that if the base has moved", config.display());
+    problem.message = format!("the base of the adapter `{}`: {}", adapter.display(), problem.message);
+    problem.help = Some([origin].into_iter().chain(problem.help).collect::<Vec<_>>().join("; "));
+    problem
+}
+
 /// Whether `dir` has an unsupported configuration.
 pub fn is_refused(dir: &Path) -> bool {
     load_error(dir).is_some()

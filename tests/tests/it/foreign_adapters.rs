@@ -149,3 +149,54 @@ fn revision_selects_the_base_of_an_adapter_and_is_saved_again() {
     let saved = read_json(&scene, "named/policy-adapter/adapter_config.json");
     assert_eq!([&saved["base_model_name_or_path"], &saved["revision"]], ["org/base", "v1"]);
 }
+
+#[test]
+fn adapter_beside_whole_weights_or_without_its_base_is_refused() {
+    let scene = on_nf4();
+    for file in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
+        fs::copy(scene.path(file), scene.path(&file.replace("adapter/", "model/"))).expect("a small file");
+    }
+    for command in [&[&["run", "sft", "base=./model"], &SFT[2..]].concat()[..], &["chat", "model"]] {
+        let ran = scene.rlhf(command);
+        assert!(ran.code != 0 && ran.err.contains("R420"), "{}", ran.err);
+    }
+
+    for base in ["/moved/model", "moved"] {
+        set(&scene, ADAPTER_CONFIG, "base_model_name_or_path", json!(base));
+        let ran = scene.rlhf(&[&["run"], &SFT[..]].concat());
+        assert!(ran.code != 0 && ran.err.contains("base_model_name_or_path"), "{}", ran.err);
+    }
+}
+
+#[test]
+fn adapter_without_tokenizer_json_keeps_its_template_unless_its_tokens_differ() {
+    let scene = on_nf4();
+    let template =
+        "{% for m in messages %}{{ '+ ' + m.content + eos_token }}{% endfor %}{{ '+ ' * add_generation_prompt }}";
+    scene.write("adapter/tokenizer_config.json", &json!({ "chat_template": template }).to_string());
+    scene.train(&[&SFT[..3], &SFT[4..], &["--out", "run"]].concat());
+    assert_eq!(scene.read("run/policy/chat_template.jinja"), template);
+
+    scene.write("adapter/added_tokens.json", r#"{"<new>": 999}"#);
+    assert_check_refuses(&scene, "<new>");
+}
+
+#[test]
+fn lora_trains_the_row_of_an_untrained_end_token_and_resumes_with_it() {
+    let scene = Scene::new();
+    // All rows of the head but the last are equal.
+    let mut bytes = scene.bytes("model/model.safetensors");
+    let start = 8 + u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes")) as usize;
+    let header: Value = serde_json::from_slice(&bytes[8..start]).expect("JSON");
+    let head = header.get("lm_head.weight").unwrap_or(&header["model.embed_tokens.weight"]);
+    let [from, to] = [0, 1].map(|side| start + head["data_offsets"][side].as_u64().expect("an offset") as usize);
+    let width = (to - from) / head["shape"][0].as_u64().expect("a size") as usize;
+    (from + width..to - width).step_by(width).for_each(|row| bytes.copy_within(from..from + width, row));
+    fs::write(scene.path("model/model.safetensors"), bytes).expect("a small file");
+
+    scene.train(&[&["sft", "base=./model"], &SFT[2..], &["lora=2", "--layout", "d2", "--out", "run"]].concat());
+    let tokens = || read_json(&scene, &format!("run/policy-{ADAPTER_CONFIG}"))["trainable_token_indices"].clone();
+    let first = tokens();
+    let resumed = scene.train(&["--resume", "run", "steps=2"]);
+    assert!(first.is_object() && tokens() == first && !resumed.err.contains("R421"), "{first} {}", resumed.err);
+}

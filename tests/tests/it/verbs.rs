@@ -413,9 +413,11 @@ step over sums[B: 3], iterations: 2 {
 }
 "#;
     scene.write("actor.rlhf", program);
-    let ran = scene.train(&["actor.rlhf", "--out", "run"]);
+    let refused = scene.rlhf(&["run", "actor.rlhf"]);
+    assert!(refused.code != 0 && refused.err.matches("no scalar head").count() == 1, "{}", refused.err);
 
-    assert!(ran.err.contains("`judge` gives random scores") && !ran.err.contains("`critic` gives"), "{}", ran.err);
+    scene.write("actor.rlhf", &program.replace("model judge", "// allow(D315): any scores will do\nmodel judge"));
+    scene.train(&["actor.rlhf", "--out", "run"]);
     assert!(series(&scene, "run", "spread").iter().all(|s| *s > 0.0));
 
     for name in ["actor", "critic"] {

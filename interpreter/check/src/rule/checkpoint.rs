@@ -6,9 +6,8 @@ use std::path::Path;
 use rlhf_checkpoint::architecture::classification;
 use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_checkpoint::{Config, HeadKind};
-use rlhf_lang::compile::ScoreEntry;
 use rlhf_lang::diag::{Code, Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Init, Model, ModelKind, Node, NodeKind};
+use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, Node, NodeKind};
 use rlhf_lang::source::Span;
 
 use rlhf_hub::{self as hub, Parts, unloadable};
@@ -17,7 +16,7 @@ use rlhf_hub::{self as hub, Parts, unloadable};
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     let mut diagnostics = vec![];
     let mut loadable = BTreeMap::new();
-    for model in &graph.models {
+    for (id, model) in (0..).map(ModelId).zip(&graph.models) {
         let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
             continue;
         };
@@ -30,7 +29,8 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
         if is_loadable {
             let refusal = check_declaration(model, checkpoint, span, folder)
                 .or_else(|| check_tensors(model, checkpoint, span, folder))
-                .or_else(|| check_score_head(graph, model, folder));
+                .or_else(|| check_scalar_head(graph, id, checkpoint, span, folder))
+                .or_else(|| check_adapter_tokens(checkpoint, span, folder));
             diagnostics.extend(refusal.or_else(|| super::adapter::check(model, span, folder)));
         }
     }
@@ -71,13 +71,15 @@ fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<D
 fn check_loadable(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
     if let Some(dir) = hub::adapter(checkpoint, folder) {
         return match hub::adapter_base(&dir, folder) {
-            Ok(base) => check_loadable(&base, span, folder),
+            Ok(base) => check_loadable(&base, span, folder).map(|problem| unloadable::of_base(problem, &dir)),
             Err(error) => Some(unloadable::diagnostic(error, span)),
         };
     }
 
     // An unsupported model is reported before missing files, since supplying the files would not help.
-    let refusal = hub::local_config(checkpoint, folder).and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
+    let refusal = hub::local_config(checkpoint, folder).and_then(|dir| {
+        unloadable::refusal(checkpoint, &dir, span).or_else(|| unloadable::stray_adapter(checkpoint, &dir, span))
+    });
     if refusal.is_some() {
         return refusal;
     }
@@ -103,11 +105,21 @@ fn check_tensors(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> 
     Some(unloadable::diagnostic(outcome.err()?, span))
 }
 
-/// The error for a reward model of `score=` whose head would be random. A declared `scalar(…)` gets a warning in the run.
-fn check_score_head(graph: &Graph, model: &Model, folder: &Path) -> Option<Diagnostic> {
-    let ModelKind::Scalar { checkpoint, .. } = &model.kind else { return None };
-    let score = graph.params.iter().find(|param| param.name == "score")?;
-    if model.optim.is_some() || !ScoreEntry::list(score.source()?).contains(&ScoreEntry::Model(checkpoint.clone())) {
+/// The error for an adapter whose tokenizer cannot be read, and has other tokens than that of its base.
+fn check_adapter_tokens(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    let adapter = hub::adapter(checkpoint, folder)?;
+    let base = hub::local_tokenizer(checkpoint, folder).filter(|dir| *dir != adapter)?;
+    let error = rlhf_text::adapter::check_tokens(&adapter, &base).err()?;
+    Some(Diagnostic::error(Code::NoCheckpoint, span, error.message).help(error.help.unwrap_or_default()))
+}
+
+/// The error for a model that is read, and whose scalar head would be random since nothing trains it.
+fn check_scalar_head(graph: &Graph, id: ModelId, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    let model = graph.model(id);
+    let is_copy = |other: ModelId| matches!(graph.model(other).kind, ModelKind::Frozen(origin) if origin == id);
+    let mut read = graph.kinds().flat_map(NodeKind::forwards).map(|forward| forward.model);
+    let is_read = read.any(|other| (other == id || is_copy(other)) && !graph.changes(other));
+    if !matches!(model.kind, ModelKind::Scalar { .. }) || model.init == Init::Random || graph.changes(id) || !is_read {
         return None;
     }
 
@@ -121,7 +133,7 @@ fn check_score_head(graph: &Graph, model: &Model, folder: &Path) -> Option<Diagn
          language model for scores, use `score=llm_judge`",
         classification(config.family)
     );
-    Some(Diagnostic::error(Code::NoCheckpoint, score.span, message).help(help))
+    Some(Diagnostic::error(Code::NoCheckpoint, span, message).help(help))
 }
 
 /// The error for a model that asks for a part that its checkpoint does not have.

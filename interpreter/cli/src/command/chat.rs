@@ -178,6 +178,11 @@ fn job(args: &Chat, name: &str, prompting: &Prompting) -> Result<ChatJob> {
         diagnostic
     })?;
 
+    if let Some(mut refusal) = hub::unloadable::stray_adapter(name, &dir, Span::default()) {
+        refusal.labels.clear();
+        return Err(Box::new(refusal).into());
+    }
+
     let device = super::device_or_cpu(args.device)?;
     Ok(ChatJob {
         checkpoint: dir.display().to_string(),
