@@ -6,7 +6,6 @@ With a learning rate of 0 the model never changes. Any gain is then false, and s
 import hashlib
 import json
 import re
-import shlex
 import shutil
 import unittest
 from pathlib import Path
@@ -325,31 +324,47 @@ class Stages(Scene):
         write_rows("pairs.jsonl", rows())
         self.sft = ["sft", *SMALL, "demos=demos.jsonl", "steps=2", "lr=1e-3"]
 
-    def test_advised_settings_restore_the_prompts_of_the_base(self):
-        Path("other.jinja").write_text(TEMPLATE)
-        cases = [
-            (["system=it's brief", "thinking=false"], []),
-            (["form=plain"], []),
-            ([], ["system=new", "template=other.jinja"]),
-        ]
-        for index, (first, second) in enumerate(cases):
-            with self.subTest(first=first, second=second):
-                self.train(*self.sft, *first, out=f"first{index}")
-                succeed("export", f"first{index}", f"exported{index}")
-                shutil.rmtree(f"first{index}")
+    def prompting(self, run):
+        return json.loads(Path(run, "prompting.json").read_text())["policy"]
 
-                words = ["check", "dpo", f"base=exported{index}", "pairs=pairs.jsonl", "--format=json"]
-                lines = command(*words, *second)[1].splitlines()
-                [warning] = [json.loads(line) for line in lines if "R435" in line]
-                advised = shlex.split(" ".join(re.findall("`(.*)`", warning["help"])))
-                self.assertNotIn("R435", succeed(*words, *advised))
+    def test_stage_inherits_the_prompting_of_its_base(self):
+        self.train(*self.sft, "system=it's brief", "thinking=false", out="first")
+        succeed("export", "first", "exported")
+        words = ["dpo", *SMALL[1:], "base=exported", "pairs=pairs.jsonl", "steps=2"]
+        output = succeed("run", *words, "--iterations=1", "--continue", "--out=second")
+        self.assertIn("thinking=false", output)
+        self.assertNotIn("R435", output)
+        succeed("run", *words, "--continue", "--out=second")
+        self.assertEqual(self.prompting("second"), self.prompting("first"))
 
-    def test_run_names_a_dropped_stop_string_and_a_branch_its_new_system_message(self):
+        def shown(*words):
+            return succeed("check", *words, "--show-rows=1")
+
+        self.assertIn("its brie", shown(*words))
+        self.assertNotRegex(shown(*words, "system=none", "thinking=auto"), "brie|R435")
+        self.assertNotRegex(shown(*words, "system=new"), "brie|R435")
+        self.assertIn("sums.system=", succeed("check", "grpo", "base=first", "task=sums,countdown"))
+
+        # The rows' own message is not doubled. If only some rows have one, the user has to choose.
+        system = {"role": "system", "content": "own"}
+        own = [row | {"prompt": [system, {"role": "user", "content": row["prompt"]}]} for row in rows()]
+        write_rows("pairs.jsonl", own)
+        self.assertNotIn("system=", shown(*words))
+        write_rows("pairs.jsonl", own + rows())
+        self.assertRegex(command("check", *words, "--format=concise")[1], r"error\[R435\]")
+        self.assertNotIn("R435", succeed("check", *words, "system=none"))
+
+    def test_stage_and_branch_inherit_the_form_the_stop_string_and_the_message_of_rows(self):
         words = ["grpo", *SMALL[1:], "prompts=mine.csv", "score=reward.py:length", "steps=2", "--iterations=1"]
-        self.train(*words, "base=./model", "stop=e", out="first")
-        self.assertRegex(succeed("run", *words, "base=first"), r"R435.*stop='\[\"e\"\]'")
-        self.assertRegex(succeed("run", "--from=first", "system=new"), "R435.*system=none")
-        self.assertNotIn("R435", succeed("run", "--from=first"))
+        self.train(*words, "base=./model", "stop=e", "form=plain", out="first")
+        self.train(*words, "base=first", out="second")
+        self.assertEqual(self.prompting("second"), self.prompting("first"))
+
+        system = {"role": "system", "content": "be brief"}
+        write_rows("chats.jsonl", [{"messages": [system, *conversation(row["prompt"], "a")]} for row in rows()])
+        self.train("sft", *SMALL, "demos=chats.jsonl", "steps=1", out="chats")
+        succeed("run", "--from=chats", "demos=demos.jsonl", "steps=2", "--out=branch")
+        self.assertEqual(self.prompting("branch")["system"], ["be brief"])
 
     def test_held_out_prompts_are_compared_with_the_rows_of_every_ancestor(self):
         self.train(*self.sft, "held=0.25", out="first")
@@ -376,10 +391,13 @@ class Stages(Scene):
         write_rows("demos.jsonl", [{"prompt": "other", "completion": "a"}])
         self.assertIn("has changed or is gone since `first` trained on it", succeed(*words).replace(" │", ""))
 
-    def test_branch_with_another_program_names_its_reference_its_settings_and_the_new_stage(self):
+    def test_branch_refuses_a_reference_from_before_its_parent(self):
         self.train(*self.sft, out="first")
-        output = succeed("run", "dpo", "--from=first", "pairs=pairs.jsonl", "steps=3").replace(" │", "")
-        self.assertIn("the reference `anchor` is the model from before `first` trained it", output)
+        words = ["--from=first", "pairs=pairs.jsonl", "steps=3"]
+        self.assertRegex(command("run", "dpo", *words)[1], r"(?s)D315.*`anchor`.*base=first")
+        self.assertFalse(Path("runs").exists())
+
+        output = succeed("run", "simpo", *words).replace(" │", "")
         self.assertRegex(
             output, "the parent's settings: [^;]* lr=0.001 .*`base=first` in place of `--from` starts a new stage"
         )

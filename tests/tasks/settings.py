@@ -155,10 +155,10 @@ class Paths(Scene):
                 codes = {found["code"] for found in diagnostics(program, "base=./model", *words)}
                 self.assertFalse(codes & {"M121", "L008"}, (program, words))
 
-    def test_ppo_warns_if_a_reward_changes_its_base(self):
+    def test_ppo_stops_if_a_reward_changes_its_base(self):
         shutil.copytree("model", "runs/sft/policy")
         words = ["ppo", "prompts=mine.csv", "score=reward.py:length"]
-        self.assertIn("L019", [found["code"] for found in diagnostics(*words)])
+        self.assertRegex(command("check", *words, "--format=concise")[1], r"error\[L019\]")
         self.assertNotIn("L019", [found["code"] for found in diagnostics(*words, "base=./model")])
 
 

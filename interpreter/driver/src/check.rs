@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rlhf_base::secrets;
 use rlhf_check::{Extent, Preview, Scripts, Session};
-use rlhf_hub::progress::SharedObserver;
+use rlhf_hub::progress::{Observer, SharedObserver};
 use rlhf_hub::{self as hub, HubModel};
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::fix;
@@ -116,8 +116,7 @@ impl Checker {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
             diagnostics.extend(self.check_graph(graph, &program.folder, Some(program), &mut sources));
             diagnostics.extend(refusals);
-            diagnostics
-                .extend(rlhf_check::silence(prompts::compare_with_checkpoints(graph, &program.folder), &sources));
+            prompts::notice(program, graph).iter().for_each(|line| self.options.observer.message(line));
             diagnostics.extend(guessed_secrets::check(graph, &sources));
             unchecked.append(&mut self.session.untried);
             preview = self.session.preview(graph, &program.folder, self.extent(), shown_rows);

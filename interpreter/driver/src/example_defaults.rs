@@ -61,7 +61,7 @@ pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
     Some(Diagnostic::warning(Code::RewardNeverPositive, prompts.span, message).help(help))
 }
 
-/// Warns (L019) if naming a reward has changed the default of `base` from a local model, as it does in `ppo`.
+/// Refuses (L019) to choose if naming a reward has changed the default of `base` from a local model, as it does in `ppo`.
 pub fn changed_base(
     compiled: &Compiled,
     folder: &Path,
@@ -76,9 +76,9 @@ pub fn changed_base(
     files::find(folder, &earlier)?;
 
     let model = program::given(&current.value);
-    let message = format!("with `{}=`, this run trains `{model}` and not `{earlier}`", cause.name);
+    let message = format!("with `{}=`, this run would train `{model}` and not `{earlier}`", cause.name);
     let help = format!("say which one you mean: `base={earlier}` or `base={model}`");
-    Some(Diagnostic::warning(Code::AmbiguousInput, cause.span, message).help(help))
+    Some(Diagnostic::error(Code::AmbiguousInput, cause.span, message).help(help))
 }
 
 fn is_replaced(graph: &Graph, name: &str) -> bool {

@@ -13,6 +13,7 @@ use rlhf_plan::job::PROGRAM;
 
 use crate::params::{Origin, Params};
 use crate::paths::PathResolver;
+use crate::run::parent::prompts;
 use crate::{Error, Result};
 use crate::{caller_terms, example_defaults, model_settings, python_objects, shipped_data};
 
@@ -46,6 +47,8 @@ pub struct Program {
     pub(crate) is_stored: bool,
     /// The params that a branch has from its parent, each with the folder of the parent's program.
     pub(crate) inherited: BTreeMap<String, PathBuf>,
+    /// The run whose prompting a branch continues.
+    pub(crate) branched_from: Option<PathBuf>,
 }
 
 impl Program {
@@ -93,6 +96,7 @@ impl Program {
             objects: None,
             is_stored: false,
             inherited: BTreeMap::new(),
+            branched_from: None,
         }
     }
 
@@ -161,28 +165,54 @@ impl Program {
     pub(crate) fn compile_as_written(&self) -> Compiled {
         let load = |path: &str| self.imported_text(path);
         let request = Request { name: &self.name, text: &self.text, overrides: &[], load: &load };
-        let mut paths = PathResolver::new(self);
-        let (overrides, mut lowered) = self.lower(request, &mut paths);
-        if let (Some(graph), Some(_)) = (&lowered.graph, lowered.task) {
-            let changed_base = example_defaults::changed_base(&lowered, &self.folder, || compile::lower(&request));
-            lowered.diagnostics.extend(example_defaults::example_reward(graph).into_iter().chain(changed_base));
+        let lower = |inherited: &Overrides| {
+            let mut paths = PathResolver::new(self);
+            let (overrides, mut lowered) = self.lower(request, &mut paths, inherited);
+            if let (Some(graph), Some(_)) = (&lowered.graph, lowered.task) {
+                lowered.diagnostics.extend(example_defaults::example_reward(graph));
+            }
+            paths.finish(&mut lowered);
+            (overrides, lowered)
+        };
+        let (mut overrides, mut lowered) = lower(&vec![]);
+        if let Some(graph) = lowered.graph.clone().filter(|_| !self.is_stored) {
+            let graph_with = |more: &Overrides| Some(self.with_objects(lower(more).1.graph?));
+            let inherited = prompts::inherit(self, &self.with_objects(graph), graph_with);
+            if !inherited.is_empty() {
+                (overrides, lowered) = lower(&inherited);
+            }
         }
-        paths.finish(&mut lowered);
 
         // A stored run does not tell the user's overrides from those that were added here.
         let names = self.params.iter().map(|(name, _)| name.as_str());
         let given = Vec::from_iter(names.filter(|name| !self.is_stored && !self.inherited.contains_key(*name)));
         let mut compiled = compile::lint(lowered, &Request { overrides: &overrides, ..request }, &given);
-        if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
-            python_objects::locate(graph, objects);
-        }
+        compiled.graph = compiled.graph.take().map(|graph| self.with_objects(graph));
         self.learn_secrets(&compiled);
+
+        // These errors concern how a run begins. They leave the graph in place, so that `--continue` can compare it.
+        if let Some(graph) = compiled.graph.as_ref().filter(|_| !self.is_stored) {
+            let mut found = rlhf_check::silence(prompts::compare(self, graph), &compiled.sources);
+            if compiled.task.is_some() && self.branched_from.is_none() {
+                found.extend(example_defaults::changed_base(&compiled, &self.folder, || compile::lower(&request)));
+            }
+            compiled.diagnostics.extend(found);
+        }
         compiled
+    }
+
+    /// Completes the paths of stored Python objects.
+    fn with_objects(&self, mut graph: Graph) -> Graph {
+        if let Some(objects) = &self.objects {
+            python_objects::locate(&mut graph, objects);
+        }
+        graph
     }
 
     /// Lowers the program, and returns its overrides as a run records them: with resolved paths, and with the settings
     /// that follow from the data and the models. Each of these needs a graph, which is lowered again only if they change it.
-    fn lower(&self, request: Request, paths: &mut PathResolver) -> (Overrides, Compiled) {
+    /// The `inherited` settings come from an earlier run.
+    fn lower(&self, request: Request, paths: &mut PathResolver, inherited: &Overrides) -> (Overrides, Compiled) {
         let lower = |overrides: &Overrides| compile::lower(&Request { overrides, ..request });
         let mut overrides = self.params.clone();
         if self.is_stored {
@@ -203,6 +233,7 @@ impl Program {
             Overrides::from_iter(tasks.iter().flat_map(|task| example_defaults::disabled_rows(task, &self.folder)));
         derived.extend(example_defaults::labelled_rows(graph, &self.folder));
         derived.extend(model_settings::overrides(graph, &self.folder));
+        derived.extend_from_slice(inherited);
         if !derived.is_empty() {
             overrides.extend(derived);
             lowered = lower(&overrides);
@@ -215,7 +246,7 @@ impl Program {
     pub fn command_params(&self) -> Overrides {
         let load = |path: &str| self.imported_text(path);
         let request = Request { name: &self.name, text: &self.text, overrides: &[], load: &load };
-        let (mut resolved, _) = self.lower(request, &mut PathResolver::new(self));
+        let (mut resolved, _) = self.lower(request, &mut PathResolver::new(self), &vec![]);
         resolved.retain(|(name, _)| self.origins.iter().any(|(from_file, _)| from_file == name));
         self.params
             .iter()

@@ -325,7 +325,7 @@ fn changed_cells_are_found_in_stored_formats() {
 }
 
 #[test]
-fn next_stage_is_compared_with_its_parent() {
+fn next_stage_inherits_from_its_parent_and_is_compared_with_it() {
     assert_script_passes("tests/tasks/dependencies.py", "Stages");
 }
 

@@ -12,6 +12,7 @@ use rlhf_lang::graph::{Const, NO_DATA, Schedule};
 use rlhf_lang::source::is_shipped_library;
 use rlhf_plan::job::{DeviceType, JOB, MANIFEST, PROGRAM};
 
+use super::parent::prompts;
 use super::upgrade::BeforeUpgrade;
 use super::{RunOptions, validate};
 use crate::hardware::gpus;
@@ -199,12 +200,13 @@ fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: 
     }
 
     // An upgrade of rlhf may change the overrides that the driver adds by itself. So after one, a param is compared
-    // only if the user has given it, now or for the stored run.
+    // only if the user has given it, now or for the stored run. That always holds for those that a new stage inherits.
     let is_given = |name: &String| program.params.iter().any(|(given, _)| given == name);
     let is_automatic =
         |name: &String| name == "hidden_size" || manifest.params.get(name) == Some(&Const::Text(NO_DATA.into()));
     let is_compared = |name: &String| {
-        before_upgrade.is_none() || is_given(name) || (manifest.overridden.contains(name) && !is_automatic(name))
+        let follows_command = before_upgrade.is_none() && !prompts::is_inheritable(name);
+        follows_command || is_given(name) || (manifest.overridden.contains(name) && !is_automatic(name))
     };
     for param in compiled.graph.iter().flat_map(|graph| &graph.params).filter(|param| is_compared(&param.name)) {
         let name = &param.name;

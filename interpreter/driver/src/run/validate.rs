@@ -18,7 +18,7 @@ use super::continuation::{self, Continuation};
 use super::device::{DeviceChoice, check_all_reduce};
 use super::placing::Placing;
 use super::upgrade::{BeforeUpgrade, prompt_notices, unscored_notices};
-use super::{Origin, Request, RunOptions, keep, models, submission};
+use super::{Origin, Request, RunOptions, keep, models, parent, submission};
 use crate::error::{as_warning, has_errors};
 use crate::hardware::gpus::{self, Gpu};
 use crate::plan::allocation::{Allocation, NamedCluster};
@@ -369,6 +369,7 @@ fn check(
 
         // A resumed run keeps the models that it began with.
         if earlier.is_none() {
+            notices.extend(parent::prompts::notice(&program, graph));
             let models = HubModel::all(graph, folder);
             unavailable_model = models.iter().find_map(|model| model.preview(observer).err());
         }
@@ -380,7 +381,9 @@ fn check(
         let is_repeated =
             |found: &Diagnostic| request.submitted.is_none() && found.has_code_in(&rlhf_data::RowReview::CODES);
         let findings = session.check(graph, folder, Extent::Head, &mut sources, &());
-        diagnostics.extend(findings.into_iter().filter(|found| !is_repeated(found)));
+        // An adapter that lies beside a model's weights does not change which model a run has begun with.
+        let is_settled = |found: &Diagnostic| earlier.is_some() && found.code == Code::UnusedCheckpointPart;
+        diagnostics.extend(findings.into_iter().filter(|found| !is_repeated(found) && !is_settled(found)));
 
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),

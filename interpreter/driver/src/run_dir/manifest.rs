@@ -277,6 +277,7 @@ impl Manifest {
             objects: Some(run.path.clone()),
             is_stored: true,
             inherited: Default::default(),
+            branched_from: None,
             libraries: libraries.collect::<Result<_>>()?,
         })
     }

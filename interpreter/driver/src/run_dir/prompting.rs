@@ -40,6 +40,9 @@ pub struct Prompting {
     pub is_plain: bool,
     /// The system messages: the program's, then that of the rows.
     pub system: Vec<String>,
+    /// Whether every prompt has a system message, though not always the same. It is not recorded.
+    #[serde(skip)]
+    pub always_has_system: bool,
     /// Variables of the chat template, such as `enable_thinking`.
     pub template_options: BTreeMap<String, Json>,
     /// Texts that end a response.
@@ -77,6 +80,11 @@ impl Prompting {
     /// Whether the rows that it follows from could be read.
     pub(crate) fn is_complete(&self) -> bool {
         !self.caveats.contains(UNREAD_ROWS)
+    }
+
+    /// Whether a part, such as the "system message", differs between the prompts.
+    pub(crate) fn varies_in(&self, part: &str) -> bool {
+        self.caveats.contains(&varying(part))
     }
 
     /// The copy for the files of a saved model, which are made to be passed on. It has no secrets.
@@ -121,6 +129,7 @@ impl Prompting {
         let system = chat.messages.iter().take_while(|message| message.role() == "system");
         Prompting {
             is_plain: chat.plain_text().is_some(),
+            always_has_system: system.clone().next().is_some(),
             system: system.map(|message| message.text().into()).collect(),
             template_options: chat.variables().map(|(name, value)| (name.clone(), value.clone())).collect(),
             ..Prompting::default()
@@ -133,6 +142,7 @@ impl Prompting {
             self.is_plain = false;
             self.caveats.insert("some of the run's prompts were plain text".into());
         }
+        self.always_has_system &= other.always_has_system;
         if self.system != other.system {
             self.system.retain(|text| other.system.contains(text));
             self.caveats.insert(varying("system message"));
@@ -234,7 +244,7 @@ impl<'g> PromptReader<'g> {
         let part = |e: ExprRef| parts.get(&e).cloned().unwrap_or_default();
         match (&expr.op, &expr.args[..]) {
             (Op::OnText(TextOp::System), &[text, rest]) => {
-                let mut prompting = part(rest);
+                let mut prompting = Prompting { always_has_system: true, ..part(rest) };
                 match self.constant_text(text) {
                     Some(text) => prompting.system.insert(0, text),
                     None => prompting.caveats.extend([varying("system message")]),

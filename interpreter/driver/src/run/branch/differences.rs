@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets;
-use rlhf_lang::diag::{Diagnostic, NO_CODE};
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::abridged;
 use rlhf_lang::fmt::same_code;
-use rlhf_lang::graph::{Graph, Model, ModelId, ModelKind, NO_DATA, NodeKind, Param, Scope};
+use rlhf_lang::graph::{Graph, Model, ModelId, ModelKind, NO_DATA, Node, Param, Scope};
 use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::MANIFEST;
 use rlhf_reports::{Input, InputKind};
@@ -63,7 +63,7 @@ impl Differences {
         let mut comparison =
             Comparison { parent, before, program, after, edited_items: BTreeSet::new(), found: Differences::default() };
         comparison.compare_models()?;
-        comparison.warn_of_earlier_references();
+        comparison.check_references()?;
         comparison.compare_texts();
         comparison.compare_params();
         comparison.compare_inputs(options)?;
@@ -115,8 +115,9 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Warns of each new reference model that has the weights from before the parent's training.
-    fn warn_of_earlier_references(&mut self) {
+    /// Refuses a new reference model that has the weights from before the parent's training. One that only a metric reads
+    /// is a warning.
+    fn check_references(&mut self) -> Result<()> {
         let after = self.after;
         let is_new = |model: &Model| self.found.inheritance.anew.contains(&model.name);
         let trained = Vec::from_iter(
@@ -127,8 +128,10 @@ impl<'a> Comparison<'a> {
             (0..).map(ModelId).zip(&after.models).filter(|(_, model)| is_new(model) && model.optim.is_none())
         {
             let is_origin = |other: ModelId| after.head(other).checkpoint() == after.head(id).checkpoint();
-            let is_read = after.kinds().flat_map(NodeKind::forwards).any(|forward| forward.model == id);
-            let Some((_, policy)) = trained.iter().find(|(other, _)| is_origin(*other)).filter(|_| is_read) else {
+            let nodes = after.dag.order().map(|id| after.dag.node(id));
+            let calls = Vec::from_iter(nodes.filter(|node| node.kind.forwards().iter().any(|pass| pass.model == id)));
+            let Some((_, policy)) = trained.iter().find(|(other, _)| is_origin(*other)).filter(|_| !calls.is_empty())
+            else {
                 continue;
             };
 
@@ -138,9 +141,19 @@ impl<'a> Comparison<'a> {
                 self.parent.dir.display(),
                 policy.name
             );
-            let help = self.new_stage_advice();
-            self.found.warnings.push(as_warning(Diagnostic::bare(NO_CODE, message).help(help)));
+            let diagnostic = Diagnostic::error(Code::NoCheckpoint, model.span, message).help(self.new_stage_advice());
+            let compiled = self.program.compile();
+            let hints = compiled.diagnostics.iter().filter(|hint| hint.code == Code::MetricOnlyCall);
+            let metric_calls = Vec::from_iter(hints.filter_map(Diagnostic::span));
+            let is_trained_on = |call: &Node| call.scope == Scope::Step && !metric_calls.contains(&call.span);
+
+            let found = rlhf_check::silence(vec![diagnostic], &compiled.sources);
+            if !found.is_empty() && calls.into_iter().any(is_trained_on) {
+                return Err(Error::from(found).with_sources(&compiled.sources));
+            }
+            self.found.warnings.extend(found.into_iter().map(as_warning));
         }
+        Ok(())
     }
 
     /// The advice on how to start a new stage from the parent's model.

@@ -54,7 +54,7 @@ pub struct NewBranch {
 impl Branch {
     /// The program that the branch runs.
     pub fn open_program(&self) -> Result<Program> {
-        Ok(self.applied_to(&self.from.read()?.program)?.0)
+        Ok(self.applied_to(&self.from.read()?)?.0)
     }
 
     /// For `--continue`: if `out` holds this branch already, the program that the command stands for, and its seed. The
@@ -82,7 +82,7 @@ impl Branch {
         }
 
         let stored = StoredRun::read(&run)?;
-        let (mut program, length) = self.applied_to(&stored.program)?;
+        let (mut program, length) = self.applied_to(&stored)?;
         program.params.extend(length);
         Ok(Some((program, stored.job.seed)))
     }
@@ -95,7 +95,7 @@ impl Branch {
         let (before, _) = state.program.compile_graph(NO_STEP)?;
 
         // The program gets the form of a stored one, so that it equals that of a process which finds the branch on disk.
-        let (given, length) = self.applied_to(&state.program)?;
+        let (given, length) = self.applied_to(&state)?;
         let mut warnings = warnings_about_arguments(&given);
         let params = program::overrides_of(&given.compile_graph(NO_STEP)?.0);
         let program = Program { params, origins: vec![], is_stored: true, ..given };
@@ -135,8 +135,9 @@ impl Branch {
         ))
     }
 
-    /// Applies the request to a `stored` program. Also returns `steps=` or `epochs=`, if that is no param of the result.
-    fn applied_to(&self, stored: &Program) -> Result<(Program, Overrides)> {
+    /// Applies the request to the program of a `run`. Also returns `steps=` or `epochs=`, if that is no param of the result.
+    fn applied_to(&self, run: &StoredRun) -> Result<(Program, Overrides)> {
+        let stored = &run.program;
         let inherited = stored.params.iter().map(|(name, _)| (name.clone(), stored.folder.clone())).collect();
         if self.program.is_none() && self.params.values.is_empty() {
             return Ok((Program { inherited, ..stored.clone() }, vec![]));
@@ -147,6 +148,7 @@ impl Branch {
         program.is_stored = false;
         program.objects.clone_from(&stored.objects);
         program.inherited = inherited;
+        program.branched_from = Some(run.dir.clone());
         own_params.into_iter().for_each(|(name, value)| program.set_param(&name, value));
 
         if self.params.values.contains_key("task") {
@@ -181,7 +183,8 @@ fn warnings_about_arguments(program: &Program) -> Vec<Diagnostic> {
     let as_stored = Program { is_stored: true, ..program.clone() }.compile().diagnostics;
     let mut warnings = program.compile().diagnostics;
     warnings.retain(|warning| as_stored.iter().all(|other| other.message != warning.message));
-    warnings.retain(|warning| warning.has_code_in(&[Code::UnusedParam, Code::AmbiguousInput]));
+    warnings
+        .retain(|warning| warning.has_code_in(&[Code::UnusedParam, Code::AmbiguousInput, Code::PromptedUnlikeBase]));
     warnings.into_iter().map(|warning| Diagnostic { labels: vec![], ..warning }).collect()
 }
 

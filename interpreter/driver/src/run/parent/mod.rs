@@ -19,20 +19,14 @@ use crate::{RunDir, python_objects};
 /// Runs that are followed back at most, since their records could form a cycle.
 const MAX_ANCESTORS: usize = 16;
 
-/// Says where a run that begins now prompts its model differently, and which of its held-out rows the model has been trained on.
-/// `current` has the run's inputs.
+/// Says which held-out rows of a run that begins now its model has been trained on. `current` has the run's inputs.
 pub(super) fn compare(run: &Validated, job: &Job, current: &BTreeSet<Input>, reporter: &mut Reporter) {
-    let folder = &run.program.folder;
     let branched = run.earlier.as_ref().map(|parent| RunDir::new(&parent.dir));
-    let mut warnings = match &branched {
-        Some(parent) => prompts::compare_with_run(&run.graph, folder, parent),
-        None => prompts::compare_with_checkpoints(&run.graph, folder),
-    };
 
     // A branch has the checkpoints of its parent, so only its first ancestor is found in another way.
     let parent = branched.or_else(|| trainer_of_base(&run.graph, job));
     let ancestors = std::iter::successors(parent.clone(), parent_of).take(MAX_ANCESTORS);
-    warnings.extend(leaks::find(run, current, &Vec::from_iter(ancestors)));
+    let warnings = Vec::from_iter(leaks::find(run, current, &Vec::from_iter(ancestors)));
     reporter.warn_once(rlhf_check::silence(warnings, &run.sources));
 
     if let Some(parent) = parent.filter(|_| run.earlier.is_none() && job.iterations != Some(0)) {
