@@ -15,7 +15,6 @@ use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{
     Const, Data, DataFormat, Graph, ModelKind, NO_DATA, Param, RewardSource, listed_paths, name_in_task,
 };
-use rlhf_lang::settings::Setting;
 use rlhf_lang::source::{FileId, Span, is_shipped_library};
 use rlhf_lang::syntax::{ast, parse};
 use rlhf_workers::process::UserCode;
@@ -52,7 +51,7 @@ struct Origin {
 /// Resolves the paths of one compilation.
 pub struct PathResolver<'p> {
     program: &'p Program,
-    /// Warnings, each with the name of the override that it is about.
+    /// Diagnostics, each with the name of the override that it is about.
     ambiguities: Vec<(String, Diagnostic)>,
 }
 
@@ -88,7 +87,7 @@ impl<'p> PathResolver<'p> {
             };
             let Some(folder) = folder else { continue };
             let Some(kind) = path_kind(compiled, &param, written) else {
-                self.warn_of_file_as_text(&param, written, &folder);
+                self.refuse_file_as_text(&param, written, &folder);
                 continue;
             };
 
@@ -101,11 +100,11 @@ impl<'p> PathResolver<'p> {
         }
     }
 
-    /// Resolves the paths that are written in the task, and the runs that stand for models. Adds all warnings.
+    /// Resolves the paths that are written in the task, and the runs that stand for models. Adds all diagnostics.
     pub fn finish(mut self, compiled: &mut Compiled) {
-        for (name, warning) in std::mem::take(&mut self.ambiguities) {
+        for (name, found) in std::mem::take(&mut self.ambiguities) {
             let given = compiled.overrides.iter().find(|given| given.name == name);
-            compiled.diagnostics.extend(given.map(|given| warning.label(given.span, "")));
+            compiled.diagnostics.extend(given.map(|given| found.label(given.span, "")));
         }
 
         let task_folders = compiled.tasks.iter().filter_map(|task| Some((*task, self.task_folder(compiled, *task)?)));
@@ -176,7 +175,9 @@ impl<'p> PathResolver<'p> {
         if let (Some(param), Some(other)) = (&origin.param, others.into_iter().flatten().find(is_other)) {
             let message =
                 format!("`{path}` could be `{}` or `{}`; the run reads the first", chosen.display(), other.display());
-            self.warn(param, message, "an absolute path says which one you mean".into());
+            let found =
+                Diagnostic::bare(Code::AmbiguousInput, message).help("an absolute path says which one you mean");
+            self.ambiguities.push((param.clone(), crate::error::as_warning(found)));
             return Some(chosen);
         }
 
@@ -212,17 +213,13 @@ impl<'p> PathResolver<'p> {
         task_folder.canonicalize().ok().filter(|task_folder| !is_same_file(task_folder, folder))
     }
 
-    /// Warns if a setting that takes text, such as `system`, is given the name of a file.
-    fn warn_of_file_as_text(&mut self, Param { name, ty, .. }: &Param, text: &str, origin: &Path) {
-        if ty == "text" && files::within(origin, text).is_file() && Setting::named(name).is_some() {
+    /// Refuses the name of a file as the value of a setting whose text a model reads.
+    fn refuse_file_as_text(&mut self, Param { name, .. }: &Param, text: &str, origin: &Path) {
+        if ["system", "rubric"].contains(&name.as_str()) && files::within(origin, text).is_file() {
+            let message = format!("`{name}` would be the text `{text}`, and not the contents of that file");
             let help = format!("for the file's contents, write `{name}=\"$(cat {})\"`", crate::shell::quoted(text));
-            self.warn(name, format!("`{name}` is the text `{text}`, and not the contents of that file"), help);
+            self.ambiguities.push((name.clone(), Diagnostic::bare(Code::AmbiguousInput, message).help(help)));
         }
-    }
-
-    fn warn(&mut self, name: &str, message: String, help: String) {
-        let warning = crate::error::as_warning(Diagnostic::bare(Code::AmbiguousInput, message).help(help));
-        self.ambiguities.push((name.into(), warning));
     }
 }
 
