@@ -51,15 +51,17 @@ pub fn is_secret(name: &str, value: &str) -> bool {
 /// suspects values that would pass in a param: the weak password in `DB_PASS=hunter`, and long texts such as certificates.
 fn is_setting(name: &str, value: &str) -> bool {
     const MAX_SETTING_BYTES: usize = 20;
+    const MIN_PIN_DIGITS: usize = 6;
     if is_secret_value(name, value) || name == "SSH_AUTH_SOCK" {
         return false;
     }
 
     let is_path = value.starts_with(['/', '.', '~']) || is_relative_path(value);
-    let may_be_weak_secret = ends_in_secret_word(name) && !is_qualified(name);
+    let may_be_weak_secret = (ends_in_secret_word(name) || has_unambiguous_part(name)) && !is_qualified(name);
+    let may_be_pin = may_be_weak_secret && value.len() >= MIN_PIN_DIGITS && value.parse::<u64>().is_ok();
     value.is_empty()
         || is_placeholder(value)
-        || value.parse::<f64>().is_ok()
+        || value.parse::<f64>().is_ok() && !may_be_pin
         || !may_be_weak_secret && (is_path || value.len() <= MAX_SETTING_BYTES)
 }
 
@@ -84,12 +86,16 @@ pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
 
     // The last word of `token_count` or `first_pass_model` says what it holds. That of `API_KEY_PROD` does not, so the
     // value decides.
-    let has_unambiguous_part = name.match_indices(['_', '-']).any(|(end, _)| is_unambiguous(&name[..end]))
-        || name.to_ascii_uppercase().contains("SECRET");
-    let is_other_noun = !has_unambiguous_part
+    let is_other_noun = !has_unambiguous_part(name)
         && !ends_in_secret_word(name)
         && (value.parse::<i64>().is_ok() || is_relative_path(value));
     looks_like_a_key(value) && !is_fraction(value) && !is_other_noun
+}
+
+/// Whether a name is like `DB_PASSWORD_PROD`, whose earlier words denote a secret.
+fn has_unambiguous_part(name: &str) -> bool {
+    name.match_indices(['_', '-']).any(|(end, _)| is_unambiguous(&name[..end]))
+        || name.to_ascii_uppercase().contains("SECRET")
 }
 
 /// Whether a name is like `answer_key` and `eos_token`, which denote no secret.
