@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,10 @@ use crate::{disk, untrusted};
 
 /// The record's name in the folder.
 pub const RECORD: &str = ".rlhf-files.json";
+
+/// The number and the size of the blocks that the checksum of a file of weights covers.
+const SAMPLED_BLOCKS: u64 = 16;
+const BLOCK_BYTES: usize = 4096;
 
 /// The files beside the weights that version 0.4.0 and earlier may have written. Those versions kept no record.
 const UNRECORDED: [&str; 20] = [
@@ -41,7 +46,7 @@ const UNRECORDED: [&str; 20] = [
 /// The files of a saved model, by their paths within its folder.
 #[derive(Default, Serialize, Deserialize)]
 pub struct SavedFiles {
-    /// Weights are too large to read again, so only their size counts. A file that is known to be edited has no checksum.
+    /// Weights are too large to read again, so only their size and a sample count. A file that is known to be edited has no checksum.
     files: BTreeMap<PathBuf, Option<FileChecksum>>,
 }
 
@@ -134,9 +139,15 @@ pub fn is_weights(path: &Path) -> bool {
 /// The checksum of a regular file that can be read.
 fn checksum(path: &Path) -> Option<FileChecksum> {
     let bytes = path.symlink_metadata().ok().filter(|file| file.is_file())?.len();
+    let mut file = untrusted::open(path).ok()?;
     let mut contents = vec![];
-    if !is_weights(path) {
-        untrusted::open(path).ok()?.read_to_end(&mut contents).ok()?;
+    if is_weights(path) && bytes > SAMPLED_BLOCKS * BLOCK_BYTES as u64 {
+        contents.resize(SAMPLED_BLOCKS as usize * BLOCK_BYTES, 0);
+        for (index, block) in (0..).zip(contents.chunks_mut(BLOCK_BYTES)) {
+            file.read_exact_at(block, index * (bytes / SAMPLED_BLOCKS)).ok()?;
+        }
+    } else {
+        file.read_to_end(&mut contents).ok()?;
     }
     Some(FileChecksum { bytes, crc32: crc32fast::hash(&contents) })
 }

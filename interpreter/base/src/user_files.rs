@@ -49,7 +49,9 @@ impl Contents {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // The state of a new branch has its parent's models before the branch has saved any.
-            let is_model = run.join(&name).is_dir() || kind == FolderKind::State && entry.path().join(RECORD).exists();
+            let has_record = entry.path().join(RECORD).exists();
+            let is_saved = has_record || entry.path().join("iteration.json").exists();
+            let is_model = is_saved && run.join(&name).is_dir() || has_record && kind == FolderKind::State;
             let is_own_file = match &index {
                 _ if kind == FolderKind::Checkpoint => BESIDE_MODELS.contains(&&*name),
                 Some(index) => name == INDEX || index.files.contains_key(&name),

@@ -81,6 +81,25 @@ fn save_keeps_the_users_files_and_no_stale_shard() {
 }
 
 #[test]
+fn save_deletes_no_weights_of_the_user() {
+    let scene = scene_with_peak_at(3);
+    scene.train(&["p.rlhf", "--out", "run", "--iterations", "2"]);
+    // The first file has the name and the size of the run's own, and the other two are named like a model of the run.
+    let mut averaged = weights(&scene, "run");
+    let half = averaged.len() / 2;
+    averaged[half..].fill(0);
+    fs::remove_file(scene.path("run/policy/model.safetensors")).unwrap();
+    fs::write(scene.path("run/policy/model.safetensors"), &averaged).unwrap();
+    for folder in ["run/merged", "run/checkpoint-best/merged"] {
+        scene.write(&format!("{folder}/model.safetensors"), "merged");
+    }
+
+    scene.train(&["--resume", "run"]);
+    assert!(scene.bytes("run/user-files/policy-1/model.safetensors") == averaged);
+    assert_eq!(scene.read("run/checkpoint-best/merged/model.safetensors"), "merged");
+}
+
+#[test]
 fn extension_keeps_the_complete_model_and_an_edited_card() {
     for has_record in [true, false] {
         let scene = scene_with_peak_at(9);

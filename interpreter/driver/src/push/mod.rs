@@ -100,7 +100,7 @@ impl Snapshot {
             Selection::Saved => SavedFiles::link(&model.folder(), folder.path())?,
         }
         model_card::write(model, folder.path())?;
-        // A model with its user's own card may have no record.
+        // The record is not uploaded. A model with its user's own card may have none.
         let _ = std::fs::remove_file(folder.path().join(RECORD));
         Ok(Snapshot { folder, label: model.label() })
     }

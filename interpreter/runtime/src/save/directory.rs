@@ -63,6 +63,12 @@ pub fn remove_unfinished(out: &Path) {
 
 /// [`put_in_place`] for a saved directory, in which the user may have files.
 fn replace(out: &Path, staging: &Path, target: &Path, kind: FolderKind) -> io::Result<()> {
+    // A save that was killed between its renames has left the directory before `target`.
+    let interrupted = target.with_extension(REPLACED);
+    if interrupted.exists() && target.exists() {
+        remove(out, &interrupted, kind)?;
+    }
+
     let users = Contents::of(out, target, kind)?.users;
     if users.is_empty() {
         return put_in_place(staging, target);
@@ -74,7 +80,7 @@ fn replace(out: &Path, staging: &Path, target: &Path, kind: FolderKind) -> io::R
 
     // With these links, the user's files are in place at every moment. Without them, they return after the exchange.
     for entry in users.iter().filter(may_stay) {
-        let _ = link_tree(&target.join(entry), &staging.join(entry));
+        let _ = link_without_copying(&target.join(entry), &staging.join(entry));
     }
 
     // The exchange takes place under a name that no later start removes, so a kill loses nothing.
@@ -96,7 +102,7 @@ fn replace(out: &Path, staging: &Path, target: &Path, kind: FolderKind) -> io::R
 }
 
 /// Hard-links a file or a whole directory. It never copies, since the user's files may be as large as the model.
-fn link_tree(from: &Path, to: &Path) -> io::Result<()> {
+fn link_without_copying(from: &Path, to: &Path) -> io::Result<()> {
     let metadata = from.symlink_metadata()?;
     if !metadata.is_dir() {
         return fs::hard_link(from, to);
@@ -104,10 +110,10 @@ fn link_tree(from: &Path, to: &Path) -> io::Result<()> {
 
     DirBuilder::new().mode(metadata.permissions().mode() | 0o700).create(to)?;
     progress::advance();
-    fs::read_dir(from)?.flatten().try_for_each(|entry| link_tree(&entry.path(), &to.join(entry.file_name())))
+    fs::read_dir(from)?.flatten().try_for_each(|entry| link_without_copying(&entry.path(), &to.join(entry.file_name())))
 }
 
-/// Moves an entry into the place of its [`link_tree`], so that a directory keeps its identity and its latest changes.
+/// Moves an entry into the place of its [`link_without_copying`], so that a directory keeps its identity and its latest changes.
 fn move_back(original: &Path, linked: &Path) -> io::Result<()> {
     if original.symlink_metadata()?.is_dir() {
         put_in_place(original, linked)?;
