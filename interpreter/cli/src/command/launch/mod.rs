@@ -22,7 +22,7 @@ use rlhf_driver::{DeviceType, Error, Result, RunDir};
 use rlhf_plan::job::Job;
 
 use super::run::program;
-use crate::args::{Cli, ClusterRun, Launch, Plan, Run};
+use crate::args::{Cli, ClusterRun, Launch, Plan, Run, Slurm};
 use crate::{output, words};
 
 /// Submits a program to a cluster.
@@ -59,6 +59,12 @@ pub fn launch(args: &Launch) -> Result<u8> {
     let mut job = describe_job(cluster, &words)?;
 
     seal_secrets(run, &mut job.words);
+    // A job that this process submits gets the key from it.
+    let is_printed = matches!(args, Launch::Kubernetes(_) | Launch::Slurm(Slurm { print: true, .. }));
+    if is_printed && secrets::is_key_temporary() {
+        let help = "set RLHF_CACHE to a directory that can be written, or set RLHF_SEALING_KEY";
+        return Err(Error::failed("the key of the job's encrypted arguments cannot be stored", help));
+    }
     refuse_secret_options(args)?;
     warn_of_device_mismatch(&job);
     preflight::check(args, run, &job)?;
