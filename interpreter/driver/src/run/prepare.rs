@@ -274,7 +274,7 @@ fn assemble_job(
         plan_origin: resolved.plan_origin,
         peak_flops: resolved.peak_flops,
         trackers: trackers::chosen(&options.track, stored),
-        tracks_samples: trackers::get_samples(options, stored),
+        tracks_samples: trackers::tracks_samples(options, stored),
         template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
         templates: models::templates(graph, &program.folder)?,
         renders_for_scores: stored.is_none_or(|job| job.renders_for_scores),

@@ -31,6 +31,7 @@ const SUMMARY_CHARS: usize = 60;
 const PATTERN_CHARS: usize = 400;
 
 const UNREAD_ROWS: &str = "the run's rows cannot be read, and may have had a system message of their own";
+const MASKED: &str = "secrets and the queries of URLs in the run's prompts are left out";
 
 /// The parts that all prompts of a model share.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -82,6 +83,11 @@ impl Prompting {
         !self.caveats.contains(UNREAD_ROWS)
     }
 
+    /// Whether its texts lack parts that could be secrets.
+    pub(crate) fn is_masked(&self) -> bool {
+        self.caveats.contains(MASKED)
+    }
+
     /// Whether a part, such as the "system message", differs between the prompts.
     pub(crate) fn varies_in(&self, part: &str) -> bool {
         self.caveats.contains(&varying(part))
@@ -95,7 +101,7 @@ impl Prompting {
         if (&published.system, &published.stop, &published.template_options)
             != (&self.system, &self.stop, &self.template_options)
         {
-            published.caveats.insert("secrets and the queries of URLs in the run's prompts are left out".into());
+            published.caveats.insert(MASKED.into());
         }
         published
     }

@@ -242,9 +242,8 @@ fn differences(earlier: &Prompting, now: &Prompting) -> Vec<Difference> {
     // The setting's message precedes that of the rows. Among rows of which only some have one, it would double these.
     let is_dropped = !earlier.system.is_empty() && !now.always_has_system;
     let value = match earlier.system.strip_suffix(&now.system[..]) {
-        Some([text]) if !now.is_plain && !now.varies_in("system message") && !secrets::is_sealed(text) => {
-            Some(text.clone())
-        }
+        Some([text]) if earlier.is_masked() || secrets::is_sealed(text) => None,
+        Some([text]) if !now.is_plain && !now.varies_in("system message") => Some(text.clone()),
         _ => None,
     };
     add("system", "the system message", [&earlier.system, &now.system].map(|texts| listed(texts)), is_dropped, value);

@@ -42,7 +42,7 @@ pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
 }
 
 /// Whether a run's trackers get its samples. An earlier launch's request holds only for the trackers of that launch.
-pub fn get_samples(options: &RunOptions, earlier: Option<&Job>) -> bool {
+pub fn tracks_samples(options: &RunOptions, earlier: Option<&Job>) -> bool {
     options.track_samples || options.track.is_empty() && earlier.is_some_and(|job| job.tracks_samples)
 }
 
