@@ -24,6 +24,7 @@ const NOT_VARIABLES: &[&str] = &[
     "CARGO_PKG_VERSION",
     "DEP_TCH_LIBTORCH_LIB",
     "BASH_REMATCH",
+    "PWD",
     "SECONDS",
     // Settings of pip and uv that the libtorch download ignores.
     "PIP_CONSTRAINT",

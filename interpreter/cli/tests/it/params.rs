@@ -35,7 +35,8 @@ fn params_file_is_overridden_by_later_files_and_the_command_line() {
     let manifest = manifest(&scene, "batch=3 --params a.toml --params b.toml");
     let params = json!({ "base": "./model", "batch": 3, "rate": 1.0, "kind": "fancy" });
     assert_eq!(manifest["params"], params);
-    assert_eq!(manifest["libraries"], json!([]));
+    let libraries = manifest["libraries"].as_array().expect("a list");
+    assert_eq!(Vec::from_iter(libraries.iter().map(|library| &library["file"])), ["std.prelude"]);
 }
 
 #[test]

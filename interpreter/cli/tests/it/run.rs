@@ -105,12 +105,13 @@ fn run_directory_stores_imported_libraries() {
 
     let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     let libraries = manifest["libraries"].as_array().map_or(0, Vec::len);
-    assert_eq!(libraries, 1, "{}", manifest["libraries"]);
-    let kept = &manifest["libraries"][0];
+    assert_eq!(libraries, 2, "{}", manifest["libraries"]);
+    assert_eq!(manifest["libraries"][0]["file"], "std.prelude");
+    let kept = &manifest["libraries"][1];
     assert_eq!(kept["file"], "lib/mine.rlhf");
-    assert_eq!(kept["copy"], "libraries/1-mine.rlhf");
+    assert_eq!(kept["copy"], "libraries/2-mine.rlhf");
     assert_eq!(kept["sha256"].as_str().map(str::len), Some(64));
-    assert_eq!(scene.read("runs/sums-1/libraries/1-mine.rlhf"), library);
+    assert_eq!(scene.read("runs/sums-1/libraries/2-mine.rlhf"), library);
 }
 
 #[test]
