@@ -36,7 +36,8 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
 /// Removes the files that an earlier version has generated. Nothing shows whether they were edited, so the originals are set aside.
 fn remove_earlier_cards(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let mut names = vec![FILE, ollama::FILE];
-    names.retain(|name| untrusted::read(&folder.join(name)).is_ok_and(|text| text.contains(EARLIER_MARK)));
+    let ends_with_mark = |text: String| text.trim_end().lines().last().is_some_and(|line| line.contains(EARLIER_MARK));
+    names.retain(|name| untrusted::read(&folder.join(name)).is_ok_and(ends_with_mark));
     if !names.is_empty() && folder == model.folder() {
         let aside = user_files::unused_path(&model.run, folder)?;
         fs::create_dir(&aside)?;
