@@ -42,9 +42,11 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
 /// and `whole` that of the run.
 pub fn untried([graph, whole]: [&Graph; 2], view: &View, files: &[Option<Files>], scripts: &Scripts) -> Vec<String> {
     let unread = graph.data.iter().zip(files).filter(|(data, files)| data.format == DataFormat::Hf && files.is_none());
-    let mut lines = Vec::from_iter(unread.map(|(data, _)| {
-        format!("`{}` was not read, since it is not on this machine; no reward was tried on it", data.path)
-    }));
+    let consequence = if graph.rewards.is_empty() { "" } else { "; no reward was tried on it" };
+    let mut lines = Vec::from_iter(
+        unread.map(|(data, _)| format!("`{}` was not read, since it is not on this machine{consequence}", data.path)),
+    );
+    lines.dedup();
 
     for (index, reward) in (0..).zip(&graph.rewards) {
         let mut calls = view.scorings.iter().filter(|call| call.reward.0 == index);
