@@ -191,15 +191,16 @@ class Preparation(Scene):
             {"prompt": f"q{n}" if n != 700 else " ", "completion": "a" if n < 700 else "a b" * 30} for n in range(900)
         ]
         write_rows("rows.jsonl", rows)
-        write_rows("held.jsonl", [{"messages": conversation(*row.values())} for row in rows[:1] + rows[-3:]])
+        held = [rows[0], *rows[-3:], {"prompt": "new", "completion": "a"}]
+        write_rows("held.jsonl", [{"messages": conversation(*row.values())} for row in held])
         words = ["sft", *SMALL, "demos=rows.jsonl", "held=held.jsonl"]
-        self.assertIn("at least 1 of 4 held-out rows", succeed("check", *words))
+        self.assertIn("at least 1 of 5 held-out rows", succeed("check", *words))
 
         output = succeed("run", *words, "--iterations=0")
-        self.assertEqual(re.findall(r"\d of 4 held-out", output), ["4 of 4 held-out"])
+        self.assertEqual(re.findall(r"left out: \d rows?", output), ["left out: 4 rows"])
         self.assertIn("the first is row 701", output)
         output = succeed("run", *words, "skip_long=true", "--iterations=0")
-        self.assertIn("1 of 4 held-out rows", output)
+        self.assertIn("left out: 1 row ", output)
         self.assertNotIn("prompt is empty", output)
 
     def test_shared_greeting_does_not_distort_the_share(self):
@@ -267,6 +268,7 @@ class Kto(Scene):
     def test_held_file_gets_the_evaluation_of_its_form(self):
         write_rows("held.jsonl", [row | {"prompt": "other"} for row in self.labels[:5]])
         words = ["kto", *SMALL, "labels=labels.jsonl", "steps=2", "--iterations=1"]
+        write_rows("pairs.jsonl", [{"prompt": "other", "chosen": "yes", "rejected": "no"}])
         self.assertIn("held_accuracy", self.train(*words, "held=pairs.jsonl", out="pairs").evals[0])
 
         run = self.train(*words, "held=held.jsonl")

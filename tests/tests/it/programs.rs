@@ -62,10 +62,10 @@ fn every_shipped_program_runs_and_logs_numbers() {
     }
 }
 
-/// A scene whose dataset `rows` has this row four times in each split.
+/// A scene whose dataset `rows` has one row four times in each split. The test split has another word or number.
 fn scene_with_rows(row: &str) -> Scene {
     let scene = scene();
-    for split in ["train", "test"] {
+    for (split, row) in [("train", row), ("test", &row.replace("fine", "dull").replace('2', "3"))] {
         scene.write(&format!("rows/{split}.jsonl"), &format!("{row}\n").repeat(4));
     }
     scene
@@ -222,7 +222,7 @@ fn trl_script_trains_as_one_call_from_python() {
 /// Stand-in with the signature of verl's reward. It fails on the row whose prompt is too long.
 const VERL_REWARD: &str = r#"
 def default_compute_score(data_source, solution_str, ground_truth, extra_info=None, **kwargs):
-    assert (data_source, ground_truth) == ("short", "2")
+    assert data_source in ("short", "held") and ground_truth == "2"
     return sum(solution_str.encode()) % 7 / 7
 "#;
 
@@ -230,14 +230,14 @@ def default_compute_score(data_source, solution_str, ground_truth, extra_info=No
 fn verl_port_skips_long_prompts_and_passes_its_columns() {
     let scene = scene();
     scene.write("verl/utils/reward_score.py", VERL_REWARD);
-    for (source, length) in [("short", 4), ("long", 1025)] {
+    for (source, length) in [("short", 4), ("held", 5), ("long", 1025)] {
         let prompt = json!([{"role": "user", "content": "x".repeat(length)}]);
         let row = json!({"data_source": source, "prompt": prompt, "reward_model": {"ground_truth": "2"}});
         scene.write(&format!("{source}.jsonl"), &format!("{row}\n").repeat(4));
     }
 
     let sizes = [("B: 1024", "B: 4"), ("minibatch: 256", "minibatch: 1"), ("..2048", "..8")];
-    train_port(&scene, "Qwen/Qwen3-8B", &sizes, &["maths=short.jsonl,long.jsonl", "held=short.jsonl"]);
+    train_port(&scene, "Qwen/Qwen3-8B", &sizes, &["maths=short.jsonl,long.jsonl", "held=held.jsonl"]);
     assert_rewarded_without_failures(&scene, "run", "score");
     assert!(scene.metrics("run", "eval")[0]["metrics"]["held_reward"].is_number());
 }

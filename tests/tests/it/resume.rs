@@ -129,6 +129,7 @@ fn resume_reads_stale_adapters_of_format_1() {
         &ALL.replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, ")
             .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "")
             .replace(", optim: adamw(1e-2)", "")
+            .replace("model critic", "// allow(D315): only the policy has a state\nmodel critic")
             .replace("  train critic { minimize mean(mean((value(critic, roll) - scale) ^ 2, T)) }\n", ""),
     );
     for (run, iterations) in [("before", "2"), ("cut", "3"), ("whole", "5")] {

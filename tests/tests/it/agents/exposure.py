@@ -26,7 +26,7 @@ def status(path, headers):
 def located(host):
     assert address()[0] == host == urlsplit(os.environ["ANTHROPIC_BASE_URL"]).hostname
     assert {"internal", host} <= set(os.environ["NO_PROXY"].split(","))
-    assert "ANTHROPIC_AUTH_TOKEN" not in os.environ and not os.environ["ANTHROPIC_CUSTOM_HEADERS"]
+    assert "ANTHROPIC_AUTH_TOKEN" not in list(os.environ) and not os.environ["ANTHROPIC_CUSTOM_HEADERS"]
     create(messages=[user("a")], max_tokens=2)
     return 1
 

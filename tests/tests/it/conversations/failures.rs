@@ -83,6 +83,7 @@ step over n[B: 2], iterations: 1 {
   rows D = B where r + mean(play.reward, G) >= 0, limit: 4, rounds: 2
   train policy over D { minimize -mean(logp(policy, play) * r) }
 }
+// allow(M118): the game that fails is played in both
 eval every 1 over held[H: 2] {
   again = generate(policy, chat("?"), with: game(j))[K: 1, U: ..2]
   after = generate(policy, again)[V: ..2]
