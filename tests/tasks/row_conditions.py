@@ -135,7 +135,7 @@ class Choices(Compared):
 
     def test_plan_times_a_reward_only_on_the_rows_of_its_branch(self):
         Path("job.rlhf").write_text(REWARDS.replace("AXES", "G"))
-        self.assertEqual(command("plan", "job.rlhf", "--ranks=2")[0], 0)
+        self.assertEqual(command("plan", "job.rlhf", "--ranks=2", "--scripts")[0], 0)
         self.assertEqual([set(calls("first-trial")), set(calls("second-trial"))], [{"math"}, set(KINDS[1:])])
 
     def test_environment_starts_only_for_the_rows_of_its_branch(self):
