@@ -340,6 +340,7 @@ class Program:
             self.trained_model("judge", "scalar", "per: response")
             self.after_training.append("train judge { minimize mean((score(judge, roll) - r) ^ 2) }")
         else:
+            self.items.append("// allow(D315): any scores will do")
             self.model("judge", "scalar", self.family, "per: response")
         self.forward("judged", "score(judge, roll)")
         self.advantage_terms.append("0.1 * judged")

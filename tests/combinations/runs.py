@@ -26,6 +26,7 @@ INTERRUPTED_CODE = 130
 NO_ROWS = "rows meet this condition"
 ONE_RANK = ["--layout", "d1"]
 TASK_SETTINGS = ["weights=0.1,0.5", "score.workers=1", "policy.optim.beta2=0.9"]
+MEASURE_SETTINGS = ["measure=user_code.py:fragile_measure", "measure.workers=1", "measure.otherwise=worst"]
 
 
 class CaseRuns:
@@ -43,7 +44,7 @@ class CaseRuns:
             self.sources += [f"task={TASK},{OTHER_TASK}", *([] if mixture == "joined" else [f"mix={mixture}"])]
         second_score = "partial_score" if self.get("python_reward") else "by_name"
         self.sources += [f"score=task,user_code.py:{second_score}", *TASK_SETTINGS] if self.get("task") else []
-        self.sources += ["measure=user_code.py:fragile_measure", "measure.workers=1"] if self.get("measure") else []
+        self.sources += MEASURE_SETTINGS if self.get("measure") else []
         self.sources += ["eval_samples=2"] if self.get("eval_samples") else []
         keep = {"last": ["--keep", "2"], "best": ["--keep-best", f"max:{evaluated_metric(case.features)}"]}
         self.program = [PROGRAM, *self.sources, "--seed", str(case.seed), *keep.get(self.get("keep", ""), [])]

@@ -175,7 +175,8 @@ def compare_padded(rlhf, fixture, folder):
     pairs = [("ab a", " bb\nab"), ("b", " a")]
     for file in "rows.jsonl", "held.jsonl":
         (folder / file).write_text("\n".join(json.dumps({"question": q, "answer": a}) for q, a in pairs))
-    out = run(rlhf, folder, "scalar", SCALAR)
+    program = SCALAR.replace("eval every", "// allow(M118): only the scores are compared\neval every")
+    out = run(rlhf, folder, "scalar", program)
     texts = [question + answer + "<end>" for question, answer in pairs]
     batch = AutoTokenizer.from_pretrained(out / "judge")(texts, padding=True, return_tensors="pt")
     scores = load(out / "judge", AutoModelForSequenceClassification)(**batch).logits

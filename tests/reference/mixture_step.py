@@ -22,6 +22,7 @@ BETA = 0.3
 GROUP = 4
 ROWS = 5
 LIMITS = {"letters": 10, "game": 90}
+START_OF_TURN = 1
 END_OF_TURN = 2
 LETTERS = f"""
 param limit: int = {LIMITS["letters"]}
@@ -52,7 +53,8 @@ class Game:
 
 
 def checksum(tokenizer: Any, ids: list[int]) -> int:
-    text = tokenizer.decode(ids, skip_special_tokens=True)
+    """A response's text keeps the special tokens that neither start nor end a turn."""
+    text = tokenizer.decode([token for token in ids if token not in (START_OF_TURN, END_OF_TURN)])
     return len(text.split()) + text.count("e")
 
 
