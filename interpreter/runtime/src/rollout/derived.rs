@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{AxisId, Node, NodeKind, Op, RolloutId, Selection};
 use rlhf_image::tokens::is_image;
 use rlhf_text::Tokenizer;
@@ -18,6 +19,14 @@ use crate::fault::{Fault, Result};
 use crate::frame::{Frame, Pools, Response, ResponseInfo, Rollout, missing};
 use crate::setup::Setup;
 use crate::value::{Data, Shapes, Value, align, all_gather_items};
+
+/// A model's context, to which the prompts of written responses are shortened.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    positions: usize,
+    /// Called with the number of each row whose prompt is shortened.
+    report: &'a dyn Fn(usize),
+}
 
 /// Runs a `Select` node: binds a rollout made of the tokens of `from`, which stay with their holders.
 pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> Result<()> {
@@ -49,11 +58,17 @@ pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> R
                     refuse(setup, node, faults, rows[r] + 1)?;
                 }
             }
+
             // Rows are left out one by one, so two that fit the context may exceed it together.
             let is_of_other_row = graph.unfolded(prompt).iter().any(|part| matches!(graph.expr(*part).op, Op::Pick(_)));
-            let positions = is_of_other_row.then(|| setup.config(model).positions);
-            let tokenizer = setup.tokenizer(model);
-            let prompted = with_prompts(source()?, &prompts, &rows, tokenizer, positions, &frame.env.shapes)?;
+            let positions = setup.config(model).positions;
+            let report = |row| {
+                let warning = shortened_prompt(row, &graph.model(model).name, positions).at(node.span);
+                setup.warn_once_on_rank("shortened prompt".into(), warning);
+            };
+            let context = is_of_other_row.then_some(Context { positions, report: &report });
+            let prompted =
+                with_prompts(source()?, &prompts, &rows, setup.tokenizer(model), context, &frame.env.shapes)?;
             Ok(Rollout { id: rollout, ..prompted.regrouped(group) })
         }
         Selection::Pooled(column) => Ok(frame.pooled_rollout(graph, rollout, column).regrouped(group)),
@@ -149,13 +164,13 @@ fn split_steps(
 }
 
 /// Replaces the prompt of each response. `rows` has their data rows, for errors. Adjacent equal prompts are tokenized
-/// once. A prompt without images loses its beginning if it exceeds `positions` together with a written response.
+/// once. A prompt without images loses its beginning if it exceeds the `context` together with a written response.
 fn with_prompts(
     source: &Rollout,
     prompts: &[Prompt],
     rows: &[usize],
     tokenizer: &Tokenizer,
-    positions: Option<usize>,
+    context: Option<Context>,
     shapes: &Shapes,
 ) -> Result<Rollout> {
     let mut prompted = Rollout { chats: prompts.iter().map(Prompt::chat).collect(), ..source.without_routing() };
@@ -185,9 +200,12 @@ fn with_prompts(
         }
 
         let info = &source.infos[r];
-        let room = positions.map(|positions| positions.saturating_sub(info.tokens + info.env_tokens).max(1));
-        let prompt = match room.filter(|room| *room < prompt.len() && original.written.is_some()) {
-            Some(room) if !prompt.iter().any(|id| is_image(*id)) => prompt[prompt.len() - room..].into(),
+        let room = context.map(|context| context.positions.saturating_sub(info.tokens + info.env_tokens).max(1));
+        let prompt = match context.zip(room).filter(|(_, room)| *room < prompt.len() && original.written.is_some()) {
+            Some((context, room)) if !prompt.iter().any(|id| is_image(*id)) => {
+                (context.report)(rows[r] + 1);
+                prompt[prompt.len() - room..].into()
+            }
             _ => prompt,
         };
 
@@ -204,6 +222,15 @@ fn with_prompts(
         info.prompt_image_words = new.prompt_image_words;
     }
     Ok(prompted)
+}
+
+/// D303 for the prompt of another row that has lost its beginning.
+fn shortened_prompt(row: usize, model: &str, positions: usize) -> Fault {
+    let message = format!(
+        "row {row}: the response and another row's prompt exceed `{model}`'s {positions} positions, so this call reads only the \
+         end of that prompt"
+    );
+    Fault::code(Code::TextTruncated, message).help("calls with the row's own prompt read all of it")
 }
 
 /// The parts of `0..len` that begin at 0 and at each of `starts`.
