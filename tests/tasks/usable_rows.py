@@ -169,6 +169,16 @@ class LongRows(Program):
         self.assertEqual(status, 1, output)
         self.assertRegex(" ".join(output.split()), "M119.* 301 of 600 held-out rows")
 
+    def test_kto_says_that_it_shortens_the_prompt_of_another_row(self) -> None:
+        long = "a" * 2500
+        rows = [
+            {"prompt": long, "completion": "no", "label": True},
+            {"prompt": "so?", "completion": long, "label": False},
+        ]
+        write_rows("labels.jsonl", rows)
+        output = succeed("run", "kto", "base=./model", "labels=labels.jsonl", "batch=2")
+        self.assertEqual(output.count("row 2: the response and another row's prompt exceed"), 1, output)
+
     def test_given_limit_truncates_answers_that_the_run_chooses(self) -> None:
         chosen = PROGRAM.replace("reply)[W", 'if uniform(B) < 0.5 then reply else reply + "!")[W', 1)
         Path("p.rlhf").write_text(chosen.replace("log new:", "log longest: max(len(gold, W)), new:"))
@@ -202,6 +212,29 @@ class Refusals(Program):
         Path("allows.rlhf").write_text(PROGRAM.replace("  gold =", "  // allow(D305): silence is wanted\n  gold ="))
         self.assertNotRegex(succeed("run", "allows.rlhf", "--out=allows"), "left out|D305")
         self.assertEqual(sum(curve("allows", "unusable")), 8)
+        self.assertEqual(succeed("check", "allows.rlhf", "--show-rows=12").count("⟦"), 12)
+
+    def test_blank_answer_that_the_run_chooses_stops_it(self) -> None:
+        write_replies("rows.jsonl", 4, {2: " "})
+        sampling = PROGRAM.replace("  gold =", "  roll = generate(policy, text(id))[T: ..2]\n  gold =", 1)
+        Path("data.rlhf").write_text(
+            sampling.replace("reply)[W", 'if len(roll, T) >= 0 then reply else reply + "!")[W', 1)
+        )
+        self.assertRegex(self.refusal("data.rlhf", "batch=4"), "D305.* row 3: an answer is blank")
+
+        # The blank text could have been the model's own.
+        Path("both.rlhf").write_text(
+            sampling.replace("reply)[W", "if len(roll, T) >= 0 then reply else roll.text)[W", 1)
+        )
+        self.assertIn("row 3: an answer is blank", succeed("run", "both.rlhf", "batch=4"))
+
+    def test_responses_that_repeat_their_prompt_are_found_late_in_a_file(self) -> None:
+        rows = [{"prompt": f"Name pet {row}.", "completion": "A cat."} for row in range(1200)]
+        for row in rows[900:]:
+            row["completion"] = f"{row['prompt']} A cat."
+        write_rows("demos.jsonl", rows)
+        refusal = self.refusal("sft", "base=./model", "demos=demos.jsonl", "--iterations=1")
+        self.assertRegex(refusal, "`completion` repeats the prompt in 176 of 176 consecutive rows")
 
     def test_every_kind_of_blank_answer_is_left_out(self) -> None:
         masked = [*conversation("what?"), {"role": "assistant", "content": "no", "weight": 0}]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_lang::graph::{DataId, Graph, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{DataId, Graph, Scope};
 use rlhf_lang::lint;
 use rlhf_lang::source::{FileId, Source, Sources, Span};
 
@@ -39,15 +39,6 @@ pub fn allowed_overlaps(graph: &Graph, sources: &Sources) -> Vec<DataId> {
     allowed
 }
 
-/// The `answer` calls with an `allow(D305)`.
-pub fn allowed_blanks(graph: &Graph, sources: &Sources) -> Vec<NodeId> {
-    let is_allowed = |id: &NodeId| {
-        let node = graph.dag.node(*id);
-        matches!(node.kind, NodeKind::Answer { .. }) && allows(sources, node.span, Code::NoSupervisedToken)
-    };
-    graph.dag.order().filter(is_allowed).collect()
-}
-
 /// The codes that stop a run at a faulty row, each with the calls and datasets that allow it. Ranks do not see the comments.
 pub fn allowed_row_faults(graph: &Graph, sources: &Sources) -> Vec<(String, Span)> {
     use Code::{
@@ -65,10 +56,7 @@ pub fn allowed_row_faults(graph: &Graph, sources: &Sources) -> Vec<(String, Span
 
 /// Whether a comment allows `code` on any line of `span`.
 fn allows(sources: &Sources, span: Span, code: Code) -> bool {
-    program_or_task(sources, span.file).is_some_and(|source| {
-        let [first, last] = [span.lo, span.hi].map(|offset| source.line_column(offset).0);
-        (first..=last).any(|line| lint::allowed(source, line, code.as_str()))
-    })
+    program_or_task(sources, span.file).is_some_and(|source| lint::allowed_within(source, span, code))
 }
 
 fn program_or_task(sources: &Sources, file: FileId) -> Option<&Source> {

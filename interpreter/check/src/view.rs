@@ -44,6 +44,8 @@ pub struct Call {
     pub response: Option<RowExpr>,
     /// Whether `answer` has `end: false`.
     pub is_open_ended: bool,
+    /// Whether `answer` keeps blank answers.
+    pub allows_blanks: bool,
     /// The dataset of its rows.
     pub data: Option<usize>,
     /// The response axis.
@@ -253,6 +255,7 @@ impl View {
             chat,
             response: response.and_then(RowExpr::known),
             is_open_ended: matches!(node.kind, NodeKind::Answer { end: Some(end), .. } if graph.expr(end).op == Op::Bool(false)),
+            allows_blanks: matches!(node.kind, NodeKind::Answer { allows_blanks: true, .. }),
             data: load.map(|(data, ..)| data.0 as usize),
             has_trl_forms: load.is_some_and(|(data, ..)| graph.data[data.0 as usize].options.trl.is_some()),
             has_images: super::rule::images::has_images(graph, prompt),

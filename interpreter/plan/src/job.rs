@@ -120,9 +120,6 @@ pub struct Job {
     /// The codes of rows' errors that the program allows, each with the span of a call or a dataset.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_row_faults: Vec<(String, Span)>,
-    /// The `answer` calls for which the program says `allow(D305)`, so that they keep the rows with blank answers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub may_answer_blank: Vec<rlhf_graph::NodeId>,
     /// The parts of the resume state that edited files have made outdated. Ranks use that of rank 0.
     #[serde(default)]
     pub outdated: Inheritance,

@@ -99,6 +99,9 @@ pub enum NodeKind {
         /// Whether the program allows D318, and so trains on the messages of all roles.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_unmasked: bool,
+        /// Whether the program allows D305, and so trains on blank answers.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        allows_blanks: bool,
         /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.

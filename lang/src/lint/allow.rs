@@ -114,6 +114,12 @@ fn allowances(file: &File, sources: &Sources) -> Vec<Allow> {
     allows
 }
 
+/// Whether a comment allows a code on any line of a span.
+pub fn allowed_within(source: &Source, span: Span, code: Code) -> bool {
+    let [first, last] = [span.lo, span.hi].map(|offset| source.line_column(offset).0);
+    (first..=last).any(|line| allowed(source, line, code.as_str()))
+}
+
 /// Whether a comment on a line, counted from 1, or on the comment lines above it, allows a code.
 pub fn allowed(source: &Source, line: usize, code: &str) -> bool {
     // Most programs allow nothing, and every check asks.

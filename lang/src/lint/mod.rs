@@ -71,7 +71,7 @@ mod signs;
 mod trial;
 
 pub(crate) use allow::allow;
-pub use allow::allowed;
+pub use allow::{allowed, allowed_within};
 pub(crate) use l002_unused_param::check as ineffective_overrides;
 pub(crate) use reward_record::record_rewards;
 

@@ -257,7 +257,6 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         allows_other_weights: false,
         may_evaluate_trained: vec![],
         allowed_row_faults: vec![],
-        may_answer_blank: vec![],
         outdated: Default::default(),
         reward_columns: vec![],
         threads: 1,

@@ -240,7 +240,6 @@ fn assemble_job(
         inspect: options.inspect.clone(),
         allows_other_weights: options.allow_other_weights,
         may_evaluate_trained: rlhf_check::allowed_overlaps(graph, &validated.sources),
-        may_answer_blank: rlhf_check::allowed_blanks(graph, &validated.sources),
         allowed_row_faults: rlhf_check::allowed_row_faults(&resolved.graph, &validated.sources),
         outdated: Inheritance::default(),
         reward_columns: rlhf_check::reward_columns(&resolved.graph, &program.folder),

@@ -77,7 +77,7 @@ impl<'s> RowScreen<'s> {
                 continue;
             }
 
-            let NodeKind::Answer { text, end, .. } = node.kind else {
+            let NodeKind::Answer { text, end, allows_blanks, .. } = node.kind else {
                 // A prompt that `where:` skips need not fit.
                 let samples_all = matches!(&node.kind, NodeKind::Generate { start, .. } if start.condition.is_none());
                 let mut conditions = node.kind.cases().iter().filter_map(|case| case.condition);
@@ -93,7 +93,7 @@ impl<'s> RowScreen<'s> {
 
             let is_from_data = graph.unfolded(text).into_iter().any(|part| is_column(&graph.expr(part).op));
             let checks = AnswerChecks {
-                refuses_blanks: is_from_data && !setup.job.may_answer_blank.contains(&id),
+                refuses_blanks: is_from_data && !allows_blanks,
                 knows_prompts: is_fixed(prompt),
                 end: end.filter(|end| is_fixed(*end)),
             };

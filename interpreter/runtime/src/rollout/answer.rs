@@ -3,12 +3,13 @@
 //! A response is a text, which gets the end token unless `end:` is false, or a list of messages that continue the
 //! prompt's chat. Of those, only the assistant's tokens are on the token axis, unless the program reads `.assistant`.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
 use rlhf_graph::diag::{Code, Diagnostic, Level};
-use rlhf_graph::{ExprRef, LongResponses, Member, Node, NodeKind};
+use rlhf_graph::{Elem, ExprRef, LongResponses, Member, Node, NodeKind, Op};
 use rlhf_image::tokens::{is_image, without_last_image};
 use rlhf_plan::partition::Slot;
 use rlhf_text::{
@@ -239,8 +240,7 @@ fn tokenize(
 ) -> Result<Vec<EncodedExample>> {
     let tokenizer = call.setup.tokenizer(call.model);
     let rows = call.rows(frame)?;
-    // A program may also answer with what a model has sampled, which can be empty.
-    let is_from_data = !call.setup.graph.kinds().any(|kind| matches!(kind, NodeKind::Generate { .. }));
+    let blank_level = level_of_blanks(call);
     let is_episode = answered_episodes::source(call).is_some();
     let is_from_rows = call.is_from_rows();
 
@@ -260,8 +260,10 @@ fn tokenize(
             let errors = answer.warnings.extract_if(.., |found| found.level == Level::Error);
             refuse(call.setup, call.node, faults.into_iter().chain(errors), row_number(&rows, i))?;
         }
-        if is_from_data && is_blank(prompts[i].as_input(), response.into(), endings[i]) {
-            answer.warnings.push(blank_answer());
+        match blank_level.filter(|_| is_blank(prompts[i].as_input(), response.into(), endings[i])) {
+            Some(Level::Error) => return Err(of_row(Box::new(blank_answer(Level::Error)))),
+            Some(level) => answer.warnings.push(blank_answer(level)),
+            None => {}
         }
         for warning in &mut answer.warnings {
             warning.message = format!("row {}: {}", row_number(&rows, i), warning.message);
@@ -271,8 +273,40 @@ fn tokenize(
     indices.iter().zip(responses).map(answer).collect()
 }
 
+/// The severity of a blank answer whose row could not be left out. It is an error if only the data can have written it, and a
+/// warning if a model or the program may have, since their texts must not stop a run. It is `None` if the answer has no text of
+/// the data, or the program allows blanks.
+fn level_of_blanks(call: RolloutCall) -> Option<Level> {
+    let NodeKind::Answer { text, allows_blanks: false, .. } = call.node.kind else { return None };
+    let graph = call.setup.graph;
+    let is_column = |value| {
+        let source = graph.node_of(value).map(|node| &graph.dag.node(node).kind);
+        matches!(source, Some(NodeKind::Load { data, .. }) if graph.pool(*data).is_none())
+    };
+
+    let mut reads_data = false;
+    let mut has_other_author = false;
+    let mut seen = BTreeSet::new();
+    let mut pending = vec![text];
+    while let Some(id) = pending.pop() {
+        let expr = graph.expr(id);
+        // Conditions and indices choose among the texts, and add nothing to them.
+        if matches!(expr.ty.elem, Elem::Bool | Elem::Int | Elem::Float) || !seen.insert(id) {
+            continue;
+        }
+        match (&expr.op, graph.definition(id)) {
+            (_, Some(definition)) => pending.push(definition),
+            (Op::Value(value), _) if is_column(*value) => reads_data = true,
+            (Op::Value(_) | Op::State(_), _) => has_other_author = true,
+            (Op::Text(constant), _) => has_other_author |= constant.is_empty(),
+            _ => pending.extend(&expr.args),
+        }
+    }
+    reads_data.then_some(if has_other_author { Level::Warning } else { Level::Error })
+}
+
 /// D305 for a blank answer whose row could not be left out.
-fn blank_answer() -> Diagnostic {
-    let help = "it teaches the model to stop immediately: leave such rows out with a `where` on the `step` line";
-    Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::NoSupervisedToken, "an answer is blank").help(help) }
+fn blank_answer(level: Level) -> Diagnostic {
+    let help = "it would teach the model to stop immediately: leave such rows out with a `where` on the `step` line";
+    Diagnostic { level, ..Diagnostic::bare(Code::NoSupervisedToken, "an answer is blank").help(help) }
 }

@@ -309,7 +309,8 @@ impl Sema<'_> {
         let (rollout, _) = self.rollout(name, callee, axes, None, env, &prompt_axes)?;
         let long = self.long_responses(limit_reads);
         let source = self.sources.get(span.file);
-        let is_unmasked = crate::lint::allowed(source, source.line_column(span.lo).0, Code::EndInsideResponse.as_str());
+        let is_unmasked = crate::lint::allowed_within(source, span, Code::EndInsideResponse);
+        let allows_blanks = crate::lint::allowed_within(source, span, Code::NoSupervisedToken);
         self.draft.origins.push(Origin { node: self.draft.nodes.len(), temperature: None, truncation: None });
         self.draft.nodes.push(Node {
             name: name.text.clone(),
@@ -323,6 +324,7 @@ impl Sema<'_> {
                 end,
                 long,
                 is_unmasked,
+                allows_blanks,
                 rollout,
                 members: vec![],
             },
