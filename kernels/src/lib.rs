@@ -4,7 +4,7 @@
 //! CPU decoding keeps activations in [`panel::Panels`]: sixteen rows side by side in SIMD lanes. Every reduction runs down the
 //! features of one lane in a fixed order, so results are batch-invariant and no op needs a horizontal sum. Scoring and training
 //! keep activations in tensors, one row per token; their ops are the methods of [`Variant`], the GEMMs of [`product`],
-//! [`tree_attention`], [`flash`], [`qk_norm`], [`delta`], [`moe`] and [`logp`].
+//! [`tree_attention`], [`flash`], [`qk_norm`], [`delta`], [`moe`], [`logp`] and [`divergence`].
 
 pub mod activation;
 pub mod adamw;
@@ -13,6 +13,7 @@ pub mod attention;
 mod avx512;
 pub mod cuda;
 pub mod delta;
+pub mod divergence;
 mod error;
 mod fast_path;
 pub mod flash;

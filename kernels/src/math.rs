@@ -1,4 +1,4 @@
-//! Vectorisable elementary functions: exp, SiLU, GELU, their derivatives, and reductions.
+//! Vectorisable elementary functions: exp, ln, SiLU, GELU, their derivatives, and reductions.
 
 use half::bf16;
 
@@ -39,6 +39,52 @@ pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
     let power = shifted.to_bits().wrapping_sub(ROUND.to_bits()).wrapping_add(127) << 23;
     let y = y * f32::from_bits(power);
     if x < UNDERFLOW { 0.0 } else { y }
+}
+
+/// e^x for any x, within 5 ulp. It overflows and underflows where `f32::exp` does.
+#[inline(always)]
+pub(crate) fn exp_unbounded<const FMA: bool>(x: f32) -> f32 {
+    let root = exp::<FMA>(if x > 176.0 { 88.0 } else { 0.5 * x });
+    root * root
+}
+
+/// The natural logarithm, within 2 ulp. Zero, negative, subnormal and infinite inputs give what `f32::ln` does.
+#[inline(always)]
+pub(crate) fn ln<const FMA: bool>(x: f32) -> f32 {
+    // Range reduction: x = 2ⁿ · m with √½ ≤ m < √2.
+    let is_subnormal = x < f32::MIN_POSITIVE;
+    let normal = if is_subnormal { x * 8_388_608.0 } else { x };
+    let exponent = normal.to_bits().wrapping_sub(std::f32::consts::FRAC_1_SQRT_2.to_bits()) as i32 >> 23;
+    let m = f32::from_bits(normal.to_bits().wrapping_sub((exponent << 23) as u32));
+    let n = exponent as f32 - if is_subnormal { 23.0 } else { 0.0 };
+
+    // ln m = 2 atanh s, whose series converges quickly, since |s| < 0.172.
+    let s = (m - 1.0) / (m + 1.0);
+    let p = madd::<FMA>(2.0 / 9.0, s * s, 2.0 / 7.0);
+    let p = madd::<FMA>(p, s * s, 2.0 / 5.0);
+    let p = madd::<FMA>(p, s * s, 2.0 / 3.0);
+    let y = madd::<FMA>(n, LN2_HIGH, madd::<FMA>(n, LN2_LOW, madd::<FMA>(p * s, s * s, 2.0 * s)));
+
+    let y = if x < f32::INFINITY { y } else { x };
+    let y = if x == 0.0 { f32::NEG_INFINITY } else { y };
+    if x < 0.0 { f32::NAN } else { y }
+}
+
+/// ln(1 + e^x), and its derivative σ(x).
+#[inline(always)]
+pub(crate) fn softplus<const FMA: bool>(x: f32) -> (f32, f32) {
+    let small = exp::<FMA>(-x.abs());
+    let rounded = 1.0 + small;
+    // The second term restores what the rounding of the sum has lost.
+    let rest = ln::<FMA>(rounded) + (small - (rounded - 1.0)) / rounded;
+    if x > 0.0 { (x + rest, 1.0 / rounded) } else { (rest, small / rounded) }
+}
+
+/// tanh x, with an absolute error of about 1e-7.
+#[inline(always)]
+pub(crate) fn tanh<const FMA: bool>(x: f32) -> f32 {
+    let small = exp::<FMA>(-2.0 * x.abs());
+    ((1.0 - small) / (1.0 + small)).copysign(x)
 }
 
 /// The nearest bf16, ties to even. Unlike `bf16::from_f32` it has no branches, so loops over it vectorise.
@@ -147,6 +193,27 @@ mod tests {
         assert_eq!(exp::<false>(0.0), 1.0);
         assert_eq!(exp::<false>(f32::NEG_INFINITY), 0.0);
         assert_eq!(exp::<false>(-1e30), 0.0);
+    }
+
+    #[test]
+    fn ln_and_exp_unbounded_match_f64_on_all_exponents() {
+        let assert_near = |ours: f32, exact: f64, ulps: f64| {
+            let bound = ulps * (f64::from(f32::EPSILON) * exact.abs()).max(1.5e-45);
+            let is_same = ours == exact as f32 || ours.is_nan() && exact.is_nan();
+            assert!(is_same || (f64::from(ours) - exact).abs() <= bound, "{ours:e} is not {exact:e}");
+        };
+
+        let special = [0.0, 1.0, f32::INFINITY, f32::NEG_INFINITY];
+        for x in (0..=u32::MAX).step_by(10_007).map(f32::from_bits).chain(special) {
+            let exact = f64::from(x);
+            assert_near(ln::<false>(x), exact.ln(), 2.0);
+            assert_near(ln::<true>(x), exact.ln(), 2.0);
+            assert_near(exp_unbounded::<true>(x), exact.exp(), 5.0);
+            if x.abs() < 80.0 {
+                assert_near(softplus::<true>(x).0, exact.exp().ln_1p(), 4.0);
+                assert!((f64::from(tanh::<true>(x)) - exact.tanh()).abs() < 1.5e-7, "tanh({x})");
+            }
+        }
     }
 
     #[test]

@@ -234,6 +234,14 @@ fn rescale(sum: &mut f64, weighted_sum: &mut f64, shift: f64) {
     }
 }
 
+/// ln Σ e^(logit · scale) of a whole row, as two terms: the largest scaled logit, and the rest.
+pub(crate) fn log_sum_exp(logits: &[f32], scale: f32) -> [f32; 2] {
+    let mut top = f64::NEG_INFINITY;
+    let mut sum = 0.0;
+    fold(logits, scale, [&mut top, &mut sum, &mut 0.0]);
+    [top as f32, sum.ln() as f32]
+}
+
 dispatch! { fn fold(logits: &[f32], scale: f32, stats: [&mut f64; 3]) = fold_body }
 
 #[inline(always)]

@@ -4,6 +4,7 @@ mod distributions;
 pub mod gpu;
 
 pub use distributions::Distributions;
+pub(crate) use distributions::log_sum_exp;
 
 /// Soft-capping and temperature, applied to logits before the softmax.
 #[derive(Clone, Copy, Debug, PartialEq)]

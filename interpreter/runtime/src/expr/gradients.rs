@@ -33,7 +33,7 @@ pub(crate) fn gradients(graph: &Graph, loss: ExprRef, leaves: &[ExprRef], env: &
 
     let loss = evaluation.value(loss).tensor()?;
     let shapes = evaluation.shapes;
-    tape.backward(graph, &shapes, (&loss, tape.position()), None)?;
+    tape.backward(graph, &shapes, (&loss, tape.end_loss()), None)?;
 
     let at_leaf = |id: &ExprRef| {
         let Value { axes, data: Data::Num(leaf) } = evaluation.memo.get(id.0 as usize)?.as_ref()? else { return None };

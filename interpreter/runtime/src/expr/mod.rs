@@ -13,6 +13,7 @@ mod choose;
 mod demand;
 mod element;
 mod elementwise;
+mod fused_formula;
 mod gradients;
 mod guard;
 mod keyed;

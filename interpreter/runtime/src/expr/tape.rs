@@ -3,7 +3,7 @@
 //! The result of each is an autograd leaf. Every replica computes the same loss, from its own tokens and from such results, so the
 //! objective is the mean of their losses, and the gradient of an all-reduce is the all-reduced gradient of its result.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
@@ -13,6 +13,7 @@ use tch::Tensor;
 use super::vocabulary::VocabularyReduction;
 use crate::fault::{Result, unwind_if_lost};
 use crate::model::ProcessGroups;
+use crate::sizes::SIZES;
 use crate::value::Shapes;
 
 /// The recorded operations of one loss, which all ranks of an update evaluate in the same order.
@@ -22,6 +23,8 @@ pub struct Tape {
     /// on the same tokens.
     replica: Vec<Arc<dyn Group>>,
     entries: RefCell<Vec<Entry>>,
+    /// The logits whose gradients the reductions over the vocabulary may still keep for the backward pass.
+    pub(super) room: Cell<i64>,
 }
 
 #[derive(Debug)]
@@ -51,11 +54,13 @@ impl Tape {
         Tape {
             replica: [&groups.tensor, &groups.stages, &groups.context].map(Arc::clone).into(),
             entries: RefCell::default(),
+            room: Cell::new(if groups.layout.recompute { 0 } else { SIZES.kept_logits }),
         }
     }
 
-    /// The number of entries so far.
-    pub fn position(&self) -> usize {
+    /// Marks the end of the loss, and returns the number of its entries. Later entries are never differentiated.
+    pub fn end_loss(&self) -> usize {
+        self.room.set(0);
         self.entries.borrow().len()
     }
 

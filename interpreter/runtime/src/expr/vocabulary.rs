@@ -5,6 +5,9 @@
 //! known, each chunk is recomputed and differentiated. The ranks of a replica divide its tokens. The host waits
 //! for the device a few times per reduction, not per chunk.
 //!
+//! On a CPU, one fused kernel computes a sum over the whole vocabulary together with its gradient. Chunks that fit the tape's room
+//! keep that gradient, and are not recomputed.
+//!
 //! The program's value for a token is the address of its hidden state, a number, so selections and minibatches apply to it as to
 //! any other output. The states lie on the device of the rank that holds the token.
 //!
@@ -17,16 +20,20 @@
 //! the part of a chunk on which the formula is evaluated at once. A *source* is a forward pass whose distributions the
 //! formula reads.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
 use rlhf_graph::{AxisId, ExprRef, Forward, Graph, Op, Reduce, ValueId};
+use rlhf_kernels::FastPath;
+use rlhf_kernels::divergence::{self, Logits, Scalars, Step, Sums};
+use rlhf_kernels::logp::LogitTransform;
 use rlhf_plan::layout::part;
 use rlhf_workers::engine::{ABSENT, Candidate};
 use tch::{Device, Kind, Tensor};
 
-use super::{Env, Evaluation, elementwise};
+use super::{Env, Evaluation, elementwise, fused_formula};
 use crate::fault::{Fault, Result};
 use crate::model::{Config, linear_backward, logits, times, wide};
 use crate::sizes::SIZES;
@@ -145,6 +152,10 @@ pub(super) struct VocabularyReduction {
     /// The tokens that this rank computes, on the host.
     local_tokens: Tensor,
     tiling: Tiling,
+    /// The formula for the fused kernel, if that can compute it.
+    steps: Option<Vec<Step>>,
+    /// The fused kernel's gradients that the forward pass has kept, by the first token of their chunk.
+    kept: RefCell<BTreeMap<i64, Sums>>,
     /// f64 `[tokens]`; 0 at tokens that a source has not computed, which nothing reads.
     pub result: Tensor,
 }
@@ -182,9 +193,9 @@ struct Tiling {
 
 impl Tiling {
     fn for_head(head: &Tensor) -> Tiling {
-        // On a CPU, small chunks stay in the cache. On a GPU, a GEMM with few tokens would be bound by reading the LM head.
+        // A GEMM with few tokens would be bound by reading the LM head. On a CPU, small slices stay in the cache.
         let logits = match head.device() {
-            Device::Cpu => [SIZES.head_logits / 8; 2],
+            Device::Cpu => [SIZES.head_logits, SIZES.head_logits / 8],
             _ => [SIZES.loss_logits, SIZES.head_logits],
         };
         let vocabulary = head.size()[0];
@@ -209,6 +220,22 @@ struct Chunk {
     sources: BTreeMap<ExprRef, ChunkOutputs>,
 }
 
+/// The outputs of the fused kernel that a pass needs.
+#[derive(Clone, Copy, PartialEq)]
+enum Wanted {
+    Values,
+    /// The values and their gradients.
+    Gradients,
+}
+
+/// The gradients of a loss at the tokens of a chunk.
+struct ChunkGradients {
+    /// By trained source: `[tokens, vocabulary]`, in the model's dtype.
+    logits: BTreeMap<ExprRef, Tensor>,
+    /// By operand that requires a gradient: `[tokens]`.
+    operands: BTreeMap<ExprRef, Tensor>,
+}
+
 /// The outputs of one forward pass at the tokens of a chunk.
 struct ChunkOutputs {
     /// `[tokens, hidden]`; of stored distributions, the ids of the likeliest tokens.
@@ -217,9 +244,20 @@ struct ChunkOutputs {
     logits: Tensor,
 }
 
+impl Source {
+    /// The states of some of this rank's tokens.
+    fn states(&self, tokens: &Range<i64>) -> Tensor {
+        self.distributions.states.index_select(0, &rows(&self.rows, tokens))
+    }
+
+    fn is_trained(&self) -> bool {
+        self.distributions.grad.is_some()
+    }
+}
+
 impl ChunkOutputs {
     fn of(source: &Source, tokens: &Range<i64>, tiling: &Tiling) -> ChunkOutputs {
-        let hidden = source.distributions.states.index_select(0, &rows(&source.rows, tokens));
+        let hidden = source.states(tokens);
         if let Some(head) = &source.distributions.head {
             return ChunkOutputs { logits: logits(&hidden, &tiling.unpadded(head)), hidden };
         }
@@ -244,7 +282,8 @@ impl Evaluation<'_> {
         }
 
         let reduction = self.reduction(root)?;
-        tch::no_grad(|| reduction.forward(self.graph))?;
+        let room = tape.filter(|_| self.live[root.0 as usize]).map(|tape| &tape.room);
+        tch::no_grad(|| reduction.forward(self.graph, room))?;
         let result = reduction.result.shallow_clone();
         if let Some(tape) = tape {
             tape.sum_within_replica(&result);
@@ -298,6 +337,10 @@ impl Evaluation<'_> {
         let heads = sources.values().filter_map(|(distributions, _)| distributions.head.as_ref());
         let tiling = heads.min_by_key(|head| head.size()[0]).map_or(Tiling::on_host(), Tiling::for_head);
 
+        let has_logits = sources.values().all(|(distributions, _)| distributions.head.is_some());
+        let has_kernel = tiling.device == Device::Cpu && tiling.kind == Kind::Float && FastPath::Logp.is_enabled();
+        let steps = fused_formula::steps(self.graph, &parts, sources.keys().copied(), operands.keys().copied());
+
         let source = |(id, (distributions, addresses)): (&ExprRef, &(&Rc<Distributions>, Vec<i64>))| {
             let rows = Vec::from_iter(local_tokens.iter().map(|token| addresses[*token as usize] - 1));
             let rows = Tensor::from_slice(&rows).to_device(distributions.states.device());
@@ -321,18 +364,39 @@ impl Evaluation<'_> {
             operands: operands.into_iter().map(operand).collect(),
             local_tokens,
             tiling,
+            steps: steps.filter(|_| has_logits && has_kernel),
+            kept: RefCell::default(),
             result: Tensor::zeros([tokens as i64], (Kind::Double, Device::Cpu)),
         })
     }
 }
 
 impl VocabularyReduction {
-    /// Fills the result at this rank's tokens.
-    fn forward(&self, graph: &Graph) -> Result<()> {
+    /// Fills the result at this rank's tokens. `room` is the number of logits whose gradients may still be kept.
+    fn forward(&self, graph: &Graph, room: Option<&Cell<i64>>) -> Result<()> {
         let local = Tensor::empty(self.local_tokens.size(), (self.tiling.kind, self.tiling.device));
-        for chunk in self.chunks() {
-            for slice in self.slices(&chunk) {
-                rows(&local, &slice).copy_(&self.reduce_slice(graph, &chunk, &slice, &self.leaves(&chunk, &slice))?);
+        let trained = self.sources.values().filter(|source| source.is_trained()).count() as i64;
+        for tokens in self.chunk_tokens() {
+            let Some(steps) = &self.steps else {
+                let chunk = self.chunk(tokens);
+                for slice in self.slices(&chunk) {
+                    rows(&local, &slice).copy_(&self.reduce_slice(
+                        graph,
+                        &chunk,
+                        &slice,
+                        &self.leaves(&chunk, &slice),
+                    )?);
+                }
+                continue;
+            };
+
+            let size = (tokens.end - tokens.start) * self.tiling.vocabulary * trained;
+            let room = room.filter(|room| room.get() >= size);
+            let sums = self.fused(steps, &tokens, if room.is_some() { Wanted::Gradients } else { Wanted::Values });
+            rows(&local, &tokens).copy_(&sums.values);
+            if let Some(room) = room {
+                room.update(|room| room - size);
+                self.kept.borrow_mut().insert(tokens.start, sums);
             }
         }
         self.result.shallow_clone().copy_(&self.scattered(&local));
@@ -345,15 +409,30 @@ impl VocabularyReduction {
         self.result.zeros_like().index_copy_(0, &self.local_tokens, &local)
     }
 
-    fn chunks(&self) -> impl Iterator<Item = Chunk> {
+    /// The tokens of each chunk.
+    fn chunk_tokens(&self) -> impl Iterator<Item = Range<i64>> {
         let count = self.local_tokens.size()[0];
         let size = self.tiling.chunk;
-        (0..count).step_by(size as usize).map(move |start| {
-            let tokens = start..count.min(start + size);
-            let sources =
-                self.sources.iter().map(|(id, source)| (*id, ChunkOutputs::of(source, &tokens, &self.tiling)));
-            Chunk { sources: sources.collect(), tokens }
-        })
+        (0..count).step_by(size as usize).map(move |start| start..count.min(start + size))
+    }
+
+    fn chunk(&self, tokens: Range<i64>) -> Chunk {
+        let sources = self.sources.iter().map(|(id, source)| (*id, ChunkOutputs::of(source, &tokens, &self.tiling)));
+        Chunk { sources: sources.collect(), tokens }
+    }
+
+    /// Runs the fused kernel on a chunk.
+    fn fused(&self, steps: &[Step], tokens: &Range<i64>, wanted: Wanted) -> Sums {
+        let logits = self.sources.values().map(|source| Logits {
+            values: ChunkOutputs::of(source, tokens, &self.tiling).logits,
+            transform: LogitTransform { cap: source.distributions.cap, temperature: source.distributions.temperature },
+            has_gradient: wanted == Wanted::Gradients && source.is_trained(),
+        });
+        let scalars = self.operands.values().map(|Operand { full, local }| Scalars {
+            values: rows(local, tokens).to_kind(Kind::Float),
+            has_gradient: wanted == Wanted::Gradients && full.requires_grad(),
+        });
+        divergence::sum(steps, logits.collect(), &Vec::from_iter(scalars))
     }
 
     fn slices(&self, chunk: &Chunk) -> impl Iterator<Item = Range<i64>> + use<> {
@@ -367,7 +446,7 @@ impl VocabularyReduction {
     fn leaves(&self, chunk: &Chunk, slice: &Range<i64>) -> BTreeMap<ExprRef, Tensor> {
         let sources = chunk.sources.iter().map(|(id, ChunkOutputs { logits, .. })| {
             let leaf = chunk.rows(logits, slice).to_kind(self.tiling.kind).detach();
-            (*id, leaf.set_requires_grad(self.sources[id].distributions.grad.is_some()))
+            (*id, leaf.set_requires_grad(self.sources[id].is_trained()))
         });
         let operands = self.operands.iter().map(|(id, Operand { full, local })| {
             (*id, rows(local, slice).detach().set_requires_grad(full.requires_grad()))
@@ -442,7 +521,7 @@ impl VocabularyReduction {
         Err(Fault::internal("the expression does not reduce the vocabulary axis"))
     }
 
-    /// Recomputes each chunk and propagates `grad`, the gradient at the result, through it. Accumulates into the
+    /// Propagates `grad`, the gradient at the result, through each chunk. Accumulates into the
     /// gradients of the trained sources' hidden states, and into `d_head`. Returns each operand that requires a
     /// gradient, with this rank's share of that gradient.
     pub(super) fn backward(
@@ -456,45 +535,72 @@ impl VocabularyReduction {
         let live = self.operands.iter().filter(|(_, operand)| operand.full.requires_grad());
         let d_operands: BTreeMap<_, _> = live.map(|(id, _)| (*id, grad.zeros_like())).collect();
 
-        for chunk in self.chunks() {
-            let trained = self.sources.iter().filter(|(_, source)| source.distributions.grad.is_some());
-            let d_logits = trained.map(|(id, Source { distributions, .. })| {
-                (*id, Tensor::zeros(chunk.sources[id].logits.size(), (distributions.states.kind(), device)))
-            });
-            let d_logits: BTreeMap<_, _> = d_logits.collect();
-
-            for slice in self.slices(&chunk) {
-                let leaves = self.leaves(&chunk, &slice);
-                let reduced = self.reduce_slice(graph, &chunk, &slice, &leaves)?;
-                if !reduced.requires_grad() {
-                    break;
-                }
-                (rows(&grad, &slice) * reduced).sum(None).f_backward()?;
-
-                let operand_targets = d_operands.iter().map(|(id, gradient)| (id, rows(gradient, &slice)));
-                let source_targets = d_logits.iter().map(|(id, gradient)| (id, chunk.rows(gradient, &slice)));
-                for (id, mut target) in operand_targets.chain(source_targets) {
-                    if leaves[id].grad().defined() {
-                        target.copy_(&leaves[id].grad());
-                    }
-                }
+        for tokens in self.chunk_tokens() {
+            let gradients = match &self.steps {
+                Some(steps) => self.fused_gradients(steps, &tokens, &grad),
+                None => self.autograd_gradients(graph, &self.chunk(tokens.clone()), &grad)?,
+            };
+            for (id, gradient) in &gradients.operands {
+                rows(&d_operands[id], &tokens).copy_(gradient);
             }
 
             // The backward pass through the LM head.
-            for (id, d_logits) in &d_logits {
-                let Source { distributions, rows: state_rows } = &self.sources[id];
-                if let (Some(grad), Some(head)) = (&distributions.grad, &distributions.head) {
+            for (id, d_logits) in &gradients.logits {
+                let source = &self.sources[id];
+                if let (Some(grad), Some(head)) = (&source.distributions.grad, &source.distributions.head) {
                     let d_hidden = times(d_logits, &self.tiling.unpadded(head));
-                    let _ = grad.shallow_clone().index_add_(0, &rows(state_rows, &chunk.tokens), &d_hidden);
+                    let _ = grad.shallow_clone().index_add_(0, &rows(&source.rows, &tokens), &d_hidden);
                 }
                 if let Some(d_head) = d_head {
-                    linear_backward(&chunk.sources[id].hidden, d_logits, &mut self.tiling.unpadded(d_head));
+                    linear_backward(&source.states(&tokens), d_logits, &mut self.tiling.unpadded(d_head));
                 }
             }
         }
 
         let on_host = |(id, local)| (&self.operands[&id].full, self.scattered(&local));
         Ok(d_operands.into_iter().map(on_host).collect())
+    }
+
+    /// The gradients of a chunk by the fused kernel, given `grad` at all tokens of this rank.
+    fn fused_gradients(&self, steps: &[Step], tokens: &Range<i64>, grad: &Tensor) -> ChunkGradients {
+        let kept = self.kept.borrow_mut().remove(&tokens.start);
+        let Sums { d_logits, d_scalars, .. } = kept.unwrap_or_else(|| self.fused(steps, tokens, Wanted::Gradients));
+
+        let grad = rows(grad, tokens);
+        let logits = self.sources.iter().zip(d_logits).filter_map(|((id, source), d_logits)| {
+            let mut d_logits = d_logits?;
+            d_logits *= grad.unsqueeze(1);
+            Some((*id, d_logits.to_kind(source.distributions.states.kind())))
+        });
+        let operands = self.operands.keys().zip(d_scalars).filter_map(|(id, d_scalar)| Some((*id, d_scalar? * &grad)));
+        ChunkGradients { logits: logits.collect(), operands: operands.collect() }
+    }
+
+    /// The gradients of a chunk by libtorch's autograd, given `grad` at all tokens of this rank.
+    fn autograd_gradients(&self, graph: &Graph, chunk: &Chunk, grad: &Tensor) -> Result<ChunkGradients> {
+        let logits = self.sources.iter().filter(|(_, source)| source.is_trained()).map(|(id, source)| {
+            let options = (source.distributions.states.kind(), self.tiling.device);
+            (*id, Tensor::zeros(chunk.sources[id].logits.size(), options))
+        });
+        let live = self.operands.iter().filter(|(_, operand)| operand.full.requires_grad());
+        let operands = live.map(|(id, _)| (*id, rows(grad, &chunk.tokens).zeros_like()));
+        let gradients = ChunkGradients { logits: logits.collect(), operands: operands.collect() };
+
+        for slice in self.slices(chunk) {
+            let leaves = self.leaves(chunk, &slice);
+            let reduced = self.reduce_slice(graph, chunk, &slice, &leaves)?;
+            if !reduced.requires_grad() {
+                break;
+            }
+            (rows(grad, &slice) * reduced).sum(None).f_backward()?;
+
+            for (id, gradient) in gradients.operands.iter().chain(&gradients.logits) {
+                if leaves[id].grad().defined() {
+                    chunk.rows(gradient, &slice).copy_(&leaves[id].grad());
+                }
+            }
+        }
+        Ok(gradients)
     }
 }
 

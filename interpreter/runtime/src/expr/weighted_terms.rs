@@ -48,7 +48,7 @@ impl WeightedTerms {
         upper.leaves = terms.terms.iter().map(|(term, _)| *term).collect();
         upper.run()?;
         let loss = upper.value(train.loss).tensor()?;
-        tape.backward(graph, &upper.shapes, (&loss, tape.position()), None)?;
+        tape.backward(graph, &upper.shapes, (&loss, tape.end_loss()), None)?;
 
         // Contiguous, since selecting from a broadcast view would copy all of it for every micro-batch.
         let stored = |value: &Value, id: ExprRef| {

@@ -176,7 +176,7 @@ impl Loss<'_> {
         }
 
         let loss = self.value()?;
-        let recorded = (&loss, tape.position());
+        let recorded = (&loss, tape.end_loss());
         let update = self.measurements(&loss, &outputs)?;
         let backward = |d_head: Option<&Tensor>| tape.backward(graph, &self.env.shapes, recorded, d_head);
         match head {
