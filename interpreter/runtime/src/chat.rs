@@ -13,7 +13,7 @@ use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer};
 
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, GenerationRequest, SampleKey, Sampling, TokenizerInfo};
+use crate::generate::{NewToken, SampleKey, Sampling, Session, TokenizerInfo};
 use crate::model::{Checkpoint, Model, ModelPart};
 
 /// Answers each line until the input ends or `stop` is raised. A conversation that cannot be answered gets a
@@ -36,7 +36,15 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
         emit(Event::Note { text });
     }
 
-    let chat = Chat { job, padding_ids: tokenizer.padding_ids(model.config.vocab), tokenizer, model };
+    let sampling = Sampling {
+        temperature: job.temperature,
+        max_tokens: job.max_tokens,
+        stop: job.stop.clone(),
+        ..Sampling::default()
+    };
+    let session = Session::new(&model, sampling);
+    let padding_ids = tokenizer.padding_ids(model.config.vocab);
+    let mut chat = Chat { job, tokenizer, model: &model, session, padding_ids };
     emit(Event::Ready { iterations: 0, done: 0 });
 
     for (turn, line) in (0..).zip(lines) {
@@ -52,14 +60,15 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
 struct Chat<'a> {
     job: &'a ChatJob,
     tokenizer: Tokenizer,
-    model: Model,
+    model: &'a Model,
+    session: Session<'a>,
     padding_ids: Vec<u32>,
 }
 
 impl Chat<'_> {
     /// Streams one answer. Returns whether it ended by EOS or by a stop string.
-    fn answer(&self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
-        let Chat { job, tokenizer, model, padding_ids } = self;
+    fn answer(&mut self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
+        let Chat { job, tokenizer, model, session, padding_ids } = self;
         store::expire(0, Default::default);
         let conversation =
             rlhf_data::with_images(Conversation::new(messages))?.add_variables(job.template_options.clone());
@@ -76,15 +85,7 @@ impl Chat<'_> {
             return Err(Fault::new(message).help("`/clear` begins a new one"));
         }
 
-        let prompts = [prompt.into()];
-        let sampling = Sampling {
-            temperature: job.temperature,
-            max_tokens: job.max_tokens.min(positions - length),
-            stop: job.stop.clone(),
-            ..Sampling::default()
-        };
         let key = SampleKey { seed: job.seed, call: philox::hash("chat"), iteration: turn };
-        let request = GenerationRequest { max_rows: 1, ..GenerationRequest::new(&prompts, &[0], 1, &sampling, key) };
         let tokenizer_info = TokenizerInfo { eos: tokenizer.eos(), padding_ids, decode: &|ids| tokenizer.decode(ids) };
 
         let hidden_stops = if job.excludes_stop { &job.stop[..] } else { &[] };
@@ -97,15 +98,15 @@ impl Chat<'_> {
             emit(Event::Text { text });
         };
         // A character or a stop string whose bytes lie in several tokens is held back until it is complete.
-        let on_token = |new: generate::NewToken| {
+        let on_token = |new: NewToken| {
             let answer = tokenizer.decode(new.tokens);
             let answer = before_stop(answer.trim_end_matches(char::REPLACEMENT_CHARACTER), hidden_stops);
             let may_begin_stop = |at: &usize| hidden_stops.iter().any(|stop| stop.starts_with(&answer[*at..]));
             send(&answer[..answer.char_indices().map(|(at, _)| at).find(may_begin_stop).unwrap_or(answer.len())]);
         };
 
-        let generated =
-            generate::stream(model, tokenizer_info, &request, &mut |_| !stop.load(Ordering::SeqCst), &on_token)?;
+        let poll = &mut |_| !stop.load(Ordering::SeqCst);
+        let generated = session.stream(tokenizer_info, prompt.into(), key, poll, &on_token)?;
         send(before_stop(&tokenizer.decode(&generated.responses[0]), hidden_stops));
         Ok(generated.finished[0])
     }

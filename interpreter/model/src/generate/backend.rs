@@ -31,6 +31,11 @@ pub(super) trait Backend {
 
     /// Token capacity of all allocated pages.
     fn allocated_tokens(&self) -> usize;
+
+    /// Frees the KV cache, and leaves to the model what its next backend can use.
+    fn finish(self: Box<Self>) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The limits of a backend's batches.

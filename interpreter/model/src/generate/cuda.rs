@@ -10,6 +10,7 @@ use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
 use rlhf_kernels::cuda::{self, Gpu, nvtx};
 use rlhf_kernels::delta::States;
+use rlhf_kernels::sample::Rule;
 use rlhf_plan::kv_cache::{self, ROUND};
 use tch::{Device, Kind, Tensor};
 
@@ -34,7 +35,7 @@ const _: () = assert!(kv_cache::LARGEST_PAGE <= LARGEST_PAGE, "the attention ker
 /// them from the cache, one layer at a time.
 pub const KEYS_PER_TOKEN: usize = 4;
 
-/// The number of turns that the responses of a call may have.
+/// The number of turns on one KV cache. With several, the lengths of the sequences are not known in advance.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turns {
     One,
@@ -44,7 +45,11 @@ pub(super) enum Turns {
 /// This rank's shard of a model, with its KV cache.
 pub(super) struct CudaBackend<'a> {
     model: &'a Model,
-    request: &'a GenerationRequest<'a>,
+    rule: Rule,
+    /// Maximum responses in a step.
+    max_running: usize,
+    /// The capacity of the KV cache in pages.
+    max_pages: usize,
     turns: Turns,
     /// The budget of a prefill pass in tokens.
     prefill_tokens: usize,
@@ -62,7 +67,7 @@ pub(super) struct CudaBackend<'a> {
 
 impl<'a> CudaBackend<'a> {
     /// A backend with a KV cache whose pages have `page` tokens.
-    pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>, page: usize, turns: Turns) -> Result<Self> {
+    pub(super) fn new(model: &'a Model, request: &GenerationRequest, page: usize, turns: Turns) -> Result<Self> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::internal("CUDA decoding: the model is on the CPU"));
         };
@@ -80,7 +85,9 @@ impl<'a> CudaBackend<'a> {
 
         let mut backend = CudaBackend {
             model,
-            request,
+            rule: request.rule(),
+            max_running: request.max_running(),
+            max_pages: groups.pages_in(request.cache.tokens),
             turns,
             prefill_tokens: match turns {
                 Turns::One => super::prefill_tokens(request.prompts),
@@ -100,20 +107,14 @@ impl<'a> CudaBackend<'a> {
         Ok(backend)
     }
 
-    /// Frees the KV cache, and leaves the CUDA graphs to the model's next call.
-    pub(super) fn keep_graphs(self) -> Result<()> {
-        self.graphs.keep(self.model)
-    }
-
     /// Grows the KV cache where the reserved pages exceed it: for long observations, or a response that exceeds the capacity alone.
     fn allocate(&mut self) -> Result<()> {
         let needed = self.slots.pages.count();
-        let capacity = self.layout.groups.pages_in(self.request.cache.tokens);
         if needed <= self.allocated_pages {
             return Ok(());
         }
         // Growing copies the cache, so it takes a quarter more where the capacity allows.
-        self.resize((needed + needed / 4).min(capacity).max(needed))
+        self.resize((needed + needed / 4).min(self.max_pages).max(needed))
     }
 
     fn resize(&mut self, pages: usize) -> Result<()> {
@@ -208,7 +209,7 @@ impl<'a> CudaBackend<'a> {
 impl Backend for CudaBackend<'_> {
     fn limits(&self) -> BatchLimits {
         let stages = self.model.shard.pp.count;
-        let rows = self.request.max_running().div_ceil(stages);
+        let rows = self.max_running.div_ceil(stages);
         BatchLimits {
             tokens: match self.turns {
                 Turns::One => rows,
@@ -243,7 +244,7 @@ impl Backend for CudaBackend<'_> {
             parts => Tensor::cat(parts, 0),
         };
 
-        let mut sampler = DeviceSampler::new(model, self.request.rule(), draws, 1)?;
+        let mut sampler = DeviceSampler::new(model, self.rule, draws, 1)?;
         let options = (Kind::Int64, model.device());
         let unused_next_tokens = Tensor::empty([draws.len() as i64], options);
         sampler.sample(&self.gpu, &Tensor::zeros([1], options), &logits, &unused_next_tokens)?;
@@ -266,7 +267,7 @@ impl Backend for CudaBackend<'_> {
 
         let rows = padded_batch_size(self.limits().tokens, step.tokens.len());
         let model = self.model;
-        let request = self.request;
+        let rule = self.rule;
         let (executor, steps) = self.executor();
         let graph = steps.of(rows, &executor)?;
         graph.begin(&executor, &step.places, step.repeats)?;
@@ -277,7 +278,7 @@ impl Backend for CudaBackend<'_> {
 
         let [tokens, positions] = upload_inputs(step, rows, model.device());
         let is_sampling = model.shard.is_last() && !step.draws.is_empty();
-        let sampler = is_sampling.then(|| DeviceSampler::new(model, request.rule(), &step.draws, step.repeats));
+        let sampler = is_sampling.then(|| DeviceSampler::new(model, rule, &step.draws, step.repeats));
         let mut sampler = sampler.transpose()?;
         let drawn_rows = selected.is_some().then(|| step.drawn_rows().to_device(model.device()));
 
@@ -304,6 +305,10 @@ impl Backend for CudaBackend<'_> {
 
     fn allocated_tokens(&self) -> usize {
         self.layout.allocated_tokens(&self.slots.pages)
+    }
+
+    fn finish(self: Box<Self>) -> Result<()> {
+        self.graphs.keep(self.model)
     }
 }
 

@@ -8,6 +8,7 @@ mod backend;
 mod block_manager;
 mod cpu;
 mod cuda;
+mod decoder;
 mod device_sampler;
 mod environment;
 mod logits_exchange;
@@ -15,6 +16,7 @@ mod prefix_cache;
 mod routing_log;
 mod sampling;
 mod scheduler;
+mod session;
 mod uncached;
 
 use std::sync::Arc;
@@ -27,16 +29,15 @@ use rlhf_plan::kv_cache::{self, LayerGroups};
 use tch::Device;
 
 pub use crate::executors::cuda_decode::capture_failure;
-use crate::fault::{Fault, Result, guarded};
-use crate::parallel::vote;
+use crate::fault::{Fault, Result};
 use crate::sizes::SIZES;
 use crate::{Dtype, Model, RoutingDetail};
-use cpu::CpuBackend;
 pub use cuda::KEYS_PER_TOKEN;
-use cuda::{CudaBackend, Turns};
+use cuda::Turns;
+use decoder::Decoder;
 pub use environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
-use scheduler::{GenerationContext, Scheduler};
-use uncached::Uncached;
+use scheduler::PromptLifetime;
+pub use session::Session;
 
 /// Sampling parameters and stopping criteria.
 #[derive(Clone, Debug, PartialEq)]
@@ -395,7 +396,7 @@ pub fn slow_path(model: &Model) -> Option<&'static str> {
     }
 }
 
-/// Sizes the KV cache, chooses the backend (uncached, CPU or CUDA), and runs the scheduler on it.
+/// Runs one call on a KV cache of its own.
 fn decode(
     model: &Model,
     tokenizer: TokenizerInfo,
@@ -405,57 +406,11 @@ fn decode(
     on_token: &dyn Fn(NewToken),
 ) -> Result<Generated> {
     check(model, request)?;
-
-    // The cached decoders need all layers of the stage in memory, in f32 or bf16.
-    let on_gpu = model.device() != Device::Cpu;
-    let has_decoder = if on_gpu { model.has_cuda_decoder() } else { rlhf_kernels::FastPath::CpuDecode.is_enabled() };
-    let is_uncached = model.dtype() == Dtype::F64 || model.is_sharded() || !has_decoder;
-
-    let max_tokens = request.sampling.max_tokens;
-    let page = SIZES.page.unwrap_or(if on_gpu { kv_cache::gpu_page(max_tokens) } else { kv_cache::SMALLEST_PAGE });
     let turns = environment.as_ref().map_or(Turns::One, |_| Turns::Several);
-    let size_limit = (SIZES.cached_sequences * (request.longest_prompt() + max_tokens + 1) as f64) as usize;
-    let groups = model.layer_groups(page);
-    let required_capacity = request.required_capacity(&groups);
-    // A layer caches keys and values, or under MLA only latents.
-    let tensors_per_layer = if model.attention_ops().any(|op| op.latent.is_some()) { 1 } else { 2 };
-    let cache_tensors = groups.size * tensors_per_layer;
-    let capacity = request.cache.tokens.min(size_limit);
-    let tokens = capacity.min(match turns {
-        Turns::One => required_capacity,
-        // Replies can have any length, so the cache may have to grow. Growing copies one tensor at a time, so this
-        // leaves space for one more tensor.
-        Turns::Several if on_gpu => required_capacity.max(capacity - capacity / (cache_tensors + 1)),
-        Turns::Several => usize::MAX,
-    });
+    let mut decoder = Decoder::new(model, request, turns, PromptLifetime::Group)?;
 
-    let request = &GenerationRequest { cache: CacheSize { tokens, ..request.cache }, ..*request };
-    let banned_early = &[tokenizer.eos, tokenizer.padding_ids].concat();
-    let call = GenerationContext { model, request, groups, tokenizer, banned_early, on_token };
-    if is_uncached {
-        return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
-    }
-    if !on_gpu {
-        return Scheduler::new(call, &mut CpuBackend::new(model, request)?, environment).run(poll);
-    }
-
-    // If the KV cache does not fit on the GPU, the call starts again with half of it.
-    let initial_tokens = tokens.min(required_capacity);
-    let allocated = match guarded(|| CudaBackend::new(model, request, page, turns)) {
-        Err(fault) if initial_tokens > page && fault.is_out_of_memory() => None,
-        other => Some(other?),
-    };
-
-    // All ranks of a replica schedule by the same capacity.
-    let allocated = vote::if_all_have(&*model.groups.tensor, allocated)?;
-    let Some(mut decoder) = vote::if_all_have(&*model.groups.stages, allocated)? else {
-        let cache = CacheSize { tokens: initial_tokens / 2, ..request.cache };
-        eprintln!("the KV cache cannot be allocated; trying {} tokens", cache.tokens);
-        return decode(model, tokenizer, &GenerationRequest { cache, ..*request }, environment, poll, on_token);
-    };
-
-    let generated = Scheduler::new(call, &mut decoder, environment).run(poll)?;
-    decoder.keep_graphs()?;
+    let generated = decoder.run(tokenizer, request, environment, poll, on_token)?;
+    decoder.backend.finish()?;
     Ok(generated)
 }
 

@@ -63,6 +63,9 @@ impl PrefixCache {
     }
 
     /// Registers new prompts. Returns the steps that compute what they share, and the chunk that then completes each.
+    ///
+    /// A prompt may replace the one in its slot, and then keeps their common prefix in place. It must be the only new one, since
+    /// others could copy tokens that it overwrites.
     pub(super) fn insert<'p>(&mut self, prompts: SlotPrompts<'p>) -> (Vec<SharingStep<'p>>, Vec<PrefillChunk<'p>>) {
         let mut steps = vec![];
         let mut new = Vec::from_iter((0..prompts.len()).map(|index| self.begin(prompts, index, &mut steps)));
@@ -111,7 +114,7 @@ impl PrefixCache {
         let snapshots = self.snapshots.iter().filter(is_usable).map(|snapshot| (snapshot.len, snapshot.slot));
         let (start, state) = shared.into_iter().filter(has_state).chain(snapshots).max().unwrap_or_default();
         if start > 0 {
-            steps.push(SharingStep::CopyState { from: state, to: *slot });
+            steps.extend((state != *slot).then_some(SharingStep::CopyState { from: state, to: *slot }));
             self.mark_used(&tokens[..start]);
         }
 
@@ -121,7 +124,7 @@ impl PrefixCache {
             context: None,
             slot: *slot,
             start,
-            source: (start > 0).then_some(pages),
+            source: (start > 0 && pages != *slot).then_some(pages),
         };
         NewPrompt { index, tokens, with_cached, with_previous: 0, rest }
     }

@@ -38,10 +38,20 @@ pub(super) struct GenerationContext<'a> {
     pub model: &'a Model,
     pub request: &'a GenerationRequest<'a>,
     pub groups: LayerGroups,
+    pub prompt_lifetime: PromptLifetime,
     pub tokenizer: TokenizerInfo<'a>,
     /// Tokens that are banned before `min_tokens`: EOS and padding ids.
     pub banned_early: &'a [u32],
     pub on_token: &'a dyn Fn(NewToken),
+}
+
+/// The time for which a prompt stays in the KV cache, unless it is evicted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PromptLifetime {
+    /// Until the responses of its group have ended.
+    Group,
+    /// Beyond the call, until a later call on the same backend prefills its slot. Only for calls with one prompt.
+    Backend,
 }
 
 /// The queues and sequences of a generation call.
@@ -728,7 +738,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let group_size = self.call.request.group;
         let group = &mut self.groups[response / group_size];
         group.ended += 1;
-        if group.ended == group_size {
+        if group.ended == group_size && self.call.prompt_lifetime == PromptLifetime::Group {
             for prompt in std::mem::take(&mut group.prompts) {
                 self.release_prompt(prompt);
             }

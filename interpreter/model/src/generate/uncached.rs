@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rlhf_kernels::sample;
+use rlhf_kernels::sample::{self, Rule};
 use tch::{Kind, Tensor};
 
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
@@ -20,13 +20,13 @@ use crate::fault::Result;
 /// A model with the tokens of each slot.
 pub(super) struct Uncached<'a> {
     model: &'a Model,
-    request: &'a GenerationRequest<'a>,
+    rule: Rule,
     slots: HashMap<usize, Vec<u32>>,
 }
 
 impl<'a> Uncached<'a> {
-    pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>) -> Self {
-        Uncached { model, request, slots: HashMap::new() }
+    pub(super) fn new(model: &'a Model, request: &GenerationRequest) -> Self {
+        Uncached { model, rule: request.rule(), slots: HashMap::new() }
     }
 
     /// Samples next tokens. The `logits_row` of a draw is the index of the sequence that it continues.
@@ -45,8 +45,7 @@ impl<'a> Uncached<'a> {
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
 
         let requests: Vec<_> = draws.iter().map(|draw| cpu_request(draw, 0)).collect();
-        let rule = self.request.rule();
-        Ok(sample::sample_rows(&logits, vocabulary, &rule, &requests))
+        Ok(sample::sample_rows(&logits, vocabulary, &self.rule, &requests))
     }
 }
 

@@ -5,6 +5,7 @@ mod endings;
 mod greedy;
 mod pool;
 mod ranks;
+pub mod session;
 mod turns;
 
 use std::path::PathBuf;

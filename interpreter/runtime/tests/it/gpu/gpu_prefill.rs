@@ -7,6 +7,7 @@ use rlhf_runtime::generate::{EngineLoad, Environment, GenerationProgress, Observ
 
 use super::sharded_decoding::on_gpus;
 use super::*;
+use crate::generate::session::{Edit, converse, document};
 
 /// Whether this process has two GPUs, and the sizes at which tiny models have several pages, chunks and passes.
 fn has_small_gpus() -> bool {
@@ -208,6 +209,32 @@ fn slow_delays_and_preemption_change_an_episode_only_by_rounding() -> Outcome {
             assert_eq!(played.rows, plain.rows, "{name}");
             assert!(played.difference(&model) < 1e-4, "{name}");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn slow_session_on_a_gpu_prefills_from_the_last_shared_page() -> Outcome {
+    if !has_small_gpus() {
+        return Ok(());
+    }
+
+    let page = 2;
+    for name in ["gemma3", "deepseek-v3", "gemma4", "qwen3-5", "qwen4-exp"] {
+        let gpu = model(name, Dtype::F32, GPU)?;
+        let cpu = model(name, Dtype::F32, Device::Cpu)?;
+        let exchanges = converse(&gpu, &document()[..21], &[9, 4, 30])?;
+        for exchange in &exchanges {
+            exchange.assert_matches_fresh_call(&cpu, 1e-3, name)?;
+        }
+
+        // A recurrent state is computed again once, and from then on continues from the snapshot of the turn before.
+        let is_recurrent = gpu.config.delta.is_some();
+        for pair in exchanges[1..].windows(2).filter(|pair| !matches!(pair[1].edit, Edit::Clear(_))) {
+            let repeated = if is_recurrent { pair[0].prefilled } else { 0 };
+            assert!(pair[1].prefilled < pair[1].new_tokens + repeated + page, "{name}: {:?}", pair[1].edit);
+        }
+        assert!(exchanges[3].prefilled < 21, "{name}");
     }
     Ok(())
 }
