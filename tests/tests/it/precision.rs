@@ -69,6 +69,14 @@ fn assert_moves_the_same_weights(scene: &Scene, run: &str, reference: &str) {
     assert!(20 * differing(run) < differing("model"), "{run}: {} of {}", differing(run), differing("model"));
 }
 
+/// Removes a field from a JSON file of a run's resume state.
+fn remove_stored_field(scene: &Scene, run: &str, file: &str, field: &str) {
+    let mut stored: Value = serde_json::from_str(&scene.read(&format!("{run}/resume-state/{file}"))).expect("JSON");
+    assert!(stored.as_object_mut().and_then(|fields| fields.remove(field)).is_some());
+    let mut index = SaveIndex::open(&scene.path(run).join("resume-state")).expect("a state").expect("an index");
+    index.write(file, &stored.to_string()).and_then(|()| index.finish()).expect("the state is writable");
+}
+
 #[test]
 fn bf16_keeps_small_updates_unless_rounding_to_nearest() {
     let scene = scene();
@@ -143,15 +151,66 @@ fn stochastic_rounding_resumes_exactly() {
 }
 
 #[test]
+fn stochastic_rounding_errors_of_two_stages_with_one_seed_are_independent() {
+    let scene = scene();
+    let error_of_stage = |out: &str, base: &str| {
+        train(&scene, out, &[], &format!("base={base} --dtype bf16"));
+        train(&scene, &format!("{out}-exact"), &[], &format!("base={base} --dtype f32"));
+        weights(&scene, &format!("{out}/policy")) - weights(&scene, &format!("{out}-exact/policy"))
+    };
+    let first = error_of_stage("first", "./model");
+    let second = error_of_stage("second", "first/policy");
+
+    let correlation = (first.dot(&second) / (first.norm() * second.norm())).double_value(&[]);
+    assert!(correlation.abs() < 0.1, "{correlation}");
+}
+
+#[test]
+fn stochastic_rounding_depends_on_the_seed_but_not_on_the_folder() {
+    let scene = scene();
+    train(&scene, "run", &[], "--dtype bf16");
+    std::fs::rename(scene.path("model"), scene.path("moved")).expect("a folder");
+    train(&scene, "same", &[], "base=./moved --dtype bf16");
+    assert!(weights(&scene, "same/policy").equal(&weights(&scene, "run/policy")));
+
+    // Every batch has all rows, so the seed changes little else.
+    train(&scene, "other", &[], "base=./moved --dtype bf16 --seed 1");
+    let differing = |dir| weights(&scene, dir).ne_tensor(&weights(&scene, "run/policy")).sum(None).int64_value(&[]);
+    assert!(differing("other/policy") > differing("moved"));
+}
+
+#[test]
+fn stochastic_rounding_keeps_its_thresholds_in_resumed_runs_and_branches() {
+    let scene = scene();
+    // A bf16 EMA of an f32 model draws its offsets again in every iteration.
+    let ema = [("step", "model anchor = frozen(policy, dtype: bf16)\nstep"), EMA_UPDATE];
+    train(&scene, "whole", &ema, "");
+    train(&scene, "resumed", &ema, "--iterations 2");
+
+    scene.train(&["--from", "resumed", "--out", "branch"]);
+    scene.train(&["--resume", "resumed"]);
+    for run in ["resumed", "branch"] {
+        assert!(weights(&scene, &format!("{run}/anchor")).equal(&weights(&scene, "whole/anchor")), "{run}");
+    }
+}
+
+#[test]
+fn stochastic_rounding_of_older_runs_keeps_the_seed_of_their_job() {
+    let scene = scene();
+    train(&scene, "old", &[], "--dtype bf16 --seed 3 --iterations 2");
+    remove_stored_field(&scene, "old", "state.json", "rounding_seed");
+
+    scene.train(&["--resume", "old", "--iterations", "3"]);
+    let state: Value = serde_json::from_str(&scene.read("old/resume-state/state.json")).expect("JSON");
+    assert_eq!(state["rounding_seed"], 3);
+}
+
+#[test]
 fn rounding_defaults_to_nearest_for_older_runs() {
     let scene = scene();
     // Adapters have no offsets, so this state is what earlier versions stored.
     train(&scene, "old", &[LORA], "--dtype bf16 --iterations 2");
-
-    let mut job: Value = serde_json::from_str(&scene.read("old/resume-state/job.json")).expect("a job");
-    assert!(job.as_object_mut().and_then(|job| job.remove("rounding")).is_some());
-    let mut index = SaveIndex::open(&scene.path("old/resume-state")).expect("a state").expect("an index");
-    index.write("job.json", &job.to_string()).and_then(|()| index.finish()).expect("the state is writable");
+    remove_stored_field(&scene, "old", "job.json", "rounding");
 
     scene.train(&["--resume", "old"]);
     train(&scene, "nearest", &[LORA, NEAREST], "--dtype bf16");

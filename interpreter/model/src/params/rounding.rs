@@ -23,7 +23,8 @@ use crate::{Dtype, Model};
 pub enum Rounding {
     /// With a fixed random threshold per weight.
     Stochastic {
-        /// The seed of the master weights' offsets. Narrowing ignores it: all runs read a checkpoint alike.
+        /// The seed of the master weights' offsets. If a later stage of training had the same, their rounding errors would add
+        /// up. Narrowing ignores it: all runs read a checkpoint alike.
         seed: u64,
     },
     Nearest,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use rlhf_comm::Group;
 use rlhf_data::RowReview;
 use rlhf_graph::{DataId, ExprRef, ModelId, NodeId, NodeKind, Scope};
 use rlhf_plan::job::{Event, Job};
@@ -95,6 +96,7 @@ impl<'a> Rank<'a> {
             leaked = broadcast_json(ranks, leaked)?;
         }
         setup.choose_evaluated_rows(leaked, real_ranks.as_deref())?;
+        setup.rounding_seed = agree_on_rounding_seed(&setup, &resumed, real_ranks.as_deref())?;
         let setup = &*slot.insert(setup);
         let environments = Environments::start(job, setup.rank)?;
 
@@ -177,6 +179,20 @@ impl<'a> Rank<'a> {
             timeline,
             guards: Guards::new(setup),
         })
+    }
+}
+
+/// Settles the seed of stochastic rounding. A resumed run or a branch keeps that of its state, whose master weights have the offsets
+/// in them. For a new run, only the first of the `ranks` reads the checkpoints.
+fn agree_on_rounding_seed(setup: &Setup, resumed: &ResumeState, ranks: Option<&dyn Group>) -> Result<u64> {
+    if setup.job.resume.is_some() {
+        return Ok(resumed.rounding_seed.unwrap_or(setup.job.seed));
+    }
+
+    let choose = || setup.choose_rounding_seed();
+    match ranks {
+        Some(ranks) => Ok(broadcast_json(ranks, Vec::from_iter((setup.rank == 0).then(choose)))?.remove(0)),
+        None => Ok(choose()),
     }
 }
 

@@ -61,7 +61,7 @@ impl<'a> WeightCopies<'a> {
         let all_to_all = all_to_all_meshes(setup.job, world)?;
         let parts = setup.program.copies.iter();
         let parts = parts.map(|copy| {
-            let rounding = model_rounding(setup.job, copy.model);
+            let rounding = model_rounding(setup, copy.model);
             let f32_residual = setup.graph.model(origin(setup.graph, copy.model)).f32_residual;
             let tower = Some(towers[copy.model.0 as usize].clone());
             let uses_all_to_all = all_to_all
@@ -366,7 +366,7 @@ fn trained_lora<'a>(setup: &Setup<'a>, model: ModelId) -> Option<&'a Lora> {
 fn ema_target(setup: &Setup, id: ModelId) -> EmaTarget {
     let model = setup.graph.model(id);
     let is_fully_trained = setup.graph.changes(id) && model.optim.is_some() && model.lora.is_none();
-    match (model_dtype(setup.job, id), model_rounding(setup.job, id)) {
+    match (model_dtype(setup.job, id), model_rounding(setup, id)) {
         (Dtype::Bf16, Rounding::Stochastic { .. }) if is_fully_trained => EmaTarget::WithOffsets,
         _ => EmaTarget::Plain,
     }

@@ -36,9 +36,9 @@ pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
 }
 
 /// A model's declared rounding, else the run's.
-pub(super) fn model_rounding(job: &Job, id: ModelId) -> model::Rounding {
-    match job.graph.rounding(id).unwrap_or(job.rounding) {
-        graph::Rounding::Stochastic => model::Rounding::Stochastic { seed: job.seed },
+pub(super) fn model_rounding(setup: &Setup, id: ModelId) -> model::Rounding {
+    match setup.graph.rounding(id).unwrap_or(setup.job.rounding) {
+        graph::Rounding::Stochastic => model::Rounding::Stochastic { seed: setup.rounding_seed },
         graph::Rounding::Nearest => model::Rounding::Nearest,
     }
 }
@@ -351,7 +351,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
     };
     let adapter = adapter(setup.job, id);
     let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
-    let part = &ModelPart { base: base.into(), rounding: model_rounding(setup.job, id), ..part.clone() };
+    let part = &ModelPart { base: base.into(), rounding: model_rounding(setup, id), ..part.clone() };
 
     let model = match declared.init {
         Init::Random => {

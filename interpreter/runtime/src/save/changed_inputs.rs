@@ -1,37 +1,25 @@
 //! Compares the inputs of a resumed run with those that it had: data, reward code and weights.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use rlhf_graph::{DataFormat, DataId, Init, ModelId, ModelKind, RewardColumns, Scope};
+use rlhf_graph::{DataFormat, DataId, ModelId, RewardColumns, Scope};
 use rlhf_plan::job::Event;
 use rlhf_workers::process::UserCode;
 
 use super::Saver;
 use crate::events;
 use crate::fault::{Fault, Result};
-use crate::model::fingerprint;
-use crate::setup::{Setup, adapter};
+use crate::setup::Setup;
 
 /// The fingerprint of each checkpoint that a resumed run reads weights from, by the name of its model.
 pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
     let graph = setup.graph;
-    let mut by_model = BTreeMap::new();
     let reads_checkpoint = |id: &ModelId| {
         !setup.is_stored_whole(*id) || setup.config(*id).tower.is_ok() || setup.config(*id).tables_checkpoint.is_some()
     };
-    for mut id in (0..graph.models.len() as u32).map(ModelId).filter(reads_checkpoint) {
-        while let ModelKind::Frozen(origin) = graph.model(id).kind {
-            id = origin;
-        }
-        let declared = graph.model(id);
-        let index = id.0 as usize;
-        if declared.init == Init::Checkpoint && !by_model.contains_key(&declared.name) {
-            let checksum = fingerprint(Path::new(&setup.job.checkpoints[index]), adapter(setup.job, id));
-            by_model.insert(declared.name.clone(), checksum.map_err(|f| f.at(declared.span))?);
-        }
-    }
-    Ok(by_model)
+    let models = (0..graph.models.len() as u32).map(ModelId).filter(reads_checkpoint);
+    let owners = models.filter_map(|model| setup.checkpoint_owner(model));
+    owners.map(|owner| Ok((graph.model(owner).name.clone(), setup.fingerprint(owner)?))).collect()
 }
 
 impl Saver<'_> {

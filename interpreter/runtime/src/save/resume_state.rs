@@ -62,6 +62,8 @@ pub struct ResumeState {
     /// Fingerprints of the checkpoints that a resumed run reads, by model. Since format 3.
     #[serde(default)]
     pub weights: BTreeMap<String, u32>,
+    /// The seed of stochastic rounding. Runs that were stored without it used the seed of their job.
+    pub rounding_seed: Option<u64>,
     /// By model: the tokens whose rows its `lora:` trains without listing them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub added_tokens: BTreeMap<String, Vec<u32>>,
@@ -303,6 +305,7 @@ impl Saver<'_> {
                 .collect(),
             held_out: Some(self.setup.held_out_digest),
             weights: self.weights.clone(),
+            rounding_seed: Some(self.setup.rounding_seed),
             added_tokens: self.setup.added_tokens.get().cloned().unwrap_or_default(),
             states: states.collect::<Result<_>>()?,
             rollouts: rollouts.iter().map(|node| graph.dag.node(NodeId(*node)).name.clone()).collect(),

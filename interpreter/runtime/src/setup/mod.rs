@@ -4,6 +4,7 @@
 mod decoding;
 mod lora;
 mod score_rule;
+mod starting_weights;
 mod token_checks;
 mod unused;
 
@@ -74,6 +75,10 @@ pub struct Setup<'a> {
     continued_tokens: Vec<Vec<u32>>,
     /// By a model's name: the untrained tokens whose rows its `lora:` trains too, once the ranks have agreed on them.
     pub added_tokens: OnceLock<BTreeMap<String, Vec<u32>>>,
+    /// The seed of stochastic rounding. All models share it, since an EMA needs the offsets of the model that it averages.
+    pub rounding_seed: u64,
+    /// The fingerprints of the checkpoints that have been read so far.
+    fingerprints: RefCell<HashMap<ModelId, u32>>,
     score_rules: Vec<Option<ScoreRule>>,
     /// Whether a model reads the tokens of another, for the pairs compared so far.
     shared_vocabularies: RefCell<HashMap<(ModelId, ModelId), bool>>,
@@ -115,6 +120,8 @@ impl<'a> Setup<'a> {
             tokenizers: tokenizers(job, &configs, template_time)?,
             continued_tokens: lora::continued_tokens(job)?,
             added_tokens: OnceLock::new(),
+            rounding_seed: job.seed,
+            fingerprints: RefCell::default(),
             score_rules: score_rule::by_model(job, &configs)?,
             shared_vocabularies: RefCell::default(),
             configs,
