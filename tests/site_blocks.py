@@ -43,7 +43,8 @@ def check_blocks(page: Page, file: Path) -> Iterator[str]:
 
 def main() -> None:
     site = Path(sys.argv[1]).resolve()
-    files = [site / "index.html", *site.glob("docs/**/*.html"), *site.glob("lang/src/lint/m103*.html")]
+    patterns = ["index.html", "docs/**/*.html", "lists/*.html", "lang/src/lint/m103*.html"]
+    files = [file for pattern in patterns for file in site.glob(pattern)]
 
     with sync_playwright() as playwright:
         executable = next(filter(None, map(shutil.which, ["chromium", "google-chrome"])), None)

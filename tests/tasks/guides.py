@@ -1,6 +1,6 @@
 """Runs the complete examples of the manual as written, and compares the form of their output with the page.
 
-`docs/writing-pages.md` has the convention. `tasks.rs` starts this script on `docs/`; it also takes single pages.
+`WRITING.md` has the convention. `tasks.rs` starts this script on `docs/`; it also takes single pages.
 """
 
 import argparse

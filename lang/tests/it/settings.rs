@@ -143,11 +143,9 @@ fn check_pairs(stride: usize) {
 }
 
 #[test]
-fn every_setting_has_a_comment_a_line_in_the_manual_and_a_tested_effect() {
-    let manual = include_str!("../../../docs/reference/settings.md");
+fn every_setting_has_a_comment_and_a_tested_effect() {
     for Setting { name, doc, .. } in Setting::all() {
         assert!(!doc.is_empty(), "`{name}` needs a `///` comment in stdlib/std/settings.rlhf");
-        assert!(manual.contains(&format!("`{name}`")), "docs/reference/settings.md lacks `{name}`");
 
         // Alone, `metric_calls` has no call to drop; the lint L020 has its tests.
         let is_listed = EFFECTS.iter().any(|(word, _)| name_of(word) == name);

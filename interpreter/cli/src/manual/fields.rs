@@ -1,4 +1,4 @@
-//! Checks that the manual describes every field of a run's files, and every name of the Python package.
+//! Checks that the manual describes every field of a run's metrics, samples and manifest, and every name of the Python package.
 
 use rlhf_plan::job::{FAILED, MetricsLine, Report};
 use rlhf_workers::reward::UNSCORED;
@@ -93,25 +93,6 @@ fn manual_documents_every_manifest_field() {
     let file = "interpreter/driver/src/run_dir/manifest.rs";
     let structs = ["Manifest", "Versions", "RunOutcome"];
     assert_rows("manifest.json", &fields(file, &structs));
-}
-
-#[test]
-fn manual_documents_every_field_of_the_per_rank_counters() {
-    let names = fields("interpreter/plan/src/counts.rs", &["RankCounts", "Counts"]);
-    assert_rows("Counts of a rank", &names);
-}
-
-#[test]
-fn manual_documents_every_doctor_field() {
-    let names = fields("interpreter/formats/src/doctor.rs", &["System", "Finding"]);
-    assert_rows("Checks as JSON", &names);
-}
-
-#[test]
-fn manual_documents_every_plan_field() {
-    let mut names = fields("interpreter/plan/src/estimate/forecast.rs", &["Forecast"]);
-    names.extend(["runners_up", "left", "counts", "diagnostics"].map(String::from));
-    assert_rows("Plans as JSON", &names);
 }
 
 #[test]

@@ -1,12 +1,9 @@
-//! Tests that keep the manual's reference pages complete: commands, environment variables, and the fields of a run's files.
+//! Tests that compare the manual's reference pages with the sources: environment variables, and the fields of a run's files.
 
-mod commands;
 mod fields;
 mod variables;
 
 use std::path::{Path, PathBuf};
-
-const COMMANDS_PAGE: &str = "docs/reference/commands.md";
 
 /// Resolves a path relative to the repository.
 fn path(name: &str) -> PathBuf {

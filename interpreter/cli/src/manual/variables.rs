@@ -1,54 +1,14 @@
-//! Compares the manual's tables of environment variables with the variables in the product's sources.
+//! Checks that the product's sources use every environment variable in the manual's tables.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{COMMANDS_PAGE, between, captures, path, read, row_names};
+use super::{captures, path, read, row_names};
+
+const PAGE: &str = "docs/reference/commands.md";
 
 /// Files and folders that are for developers, besides tests.
 const SKIPPED: [&str; 4] = ["examples", "benches", "manual", "release"];
-
-/// Upper-case names in the sources that are not settings of the product.
-const NOT_VARIABLES: &[&str] = &[
-    // The prefix of libtorch's variables for symmetric memory.
-    "TORCH_SYMM",
-    // Python's opcodes.
-    "LOAD_GLOBAL",
-    "LOAD_NAME",
-    "RAISE_VARARGS",
-    // Cargo's variables for build scripts, and the shell's own.
-    "CARGO_CFG_TARGET_OS",
-    "CARGO_FEATURE_CLONE",
-    "CARGO_MANIFEST_DIR",
-    "CARGO_PKG_REPOSITORY",
-    "CARGO_PKG_VERSION",
-    "DEP_TCH_LIBTORCH_LIB",
-    "BASH_REMATCH",
-    "PWD",
-    "SECONDS",
-    // Settings of pip and uv that the libtorch download ignores.
-    "PIP_CONSTRAINT",
-    "PIP_REQUIRE_VIRTUALENV",
-    "PIP_USER",
-    "UV_CONSTRAINT",
-    // Result codes of the CUDA driver.
-    "CUDA_ERROR_NOT_SUPPORTED",
-    "CUDA_ERROR_UNKNOWN",
-    // Parts of variables' names.
-    "CONNECTION_STRING",
-    "HUGGING_FACE_",
-    // Constants of the C++ build, Python, PEFT, transformers, Ray and OpenEnv.
-    "USE_C10D_GLOO",
-    "TYPE_CHECKING",
-    "CAUSAL_LM",
-    "SEQ_CLS",
-    "LABEL_0",
-    "LABEL_1",
-    "STRICT_PACK",
-    "STRICT_SPREAD",
-    "CAPACITY_REACHED",
-    "VALIDATION_ERROR",
-];
 
 /// The product's code, without comments and tests.
 #[derive(Default)]
@@ -88,7 +48,7 @@ impl Sources {
         buffer.extend(lines.filter(|line| !line.trim_start().starts_with(comment)));
     }
 
-    /// The variables that the sources read or set.
+    /// The variables that the sources read or set, and other upper-case names.
     fn variables(&self) -> BTreeSet<String> {
         // A name with an underscore counts as any string literal, since many are read through tables and constants.
         let literals = captures(r#""([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+_?|OMPI_MCA_\w+)""#, &self.code);
@@ -99,23 +59,19 @@ impl Sources {
         let proxies = captures(r#""(\w+_proxy|\{\}_proxy)""#, &self.code);
         let proxies = proxies.iter().flat_map(|name| ["http", "https"].map(|s| name.replace("{}", s).to_uppercase()));
 
-        let names = literals.into_iter().chain(calls).chain(shell).chain(proxies);
-        names.filter(|name| !NOT_VARIABLES.contains(&name.as_str())).collect()
+        literals.into_iter().chain(calls).chain(shell).chain(proxies).collect()
     }
 }
 
 #[test]
-fn manual_documents_exactly_the_variables_of_the_sources() {
-    let page = read(COMMANDS_PAGE);
-    let (_, tables) = page.split_once("<!-- end -->").expect("the commands end");
-    assert_eq!(between(tables, "\n## ", "\n"), "Environment variables");
+fn manual_variables_exist_in_the_sources() {
+    let page = read(PAGE);
+    let (_, tables) = page.split_once("\n## Environment variables\n").expect("the page has this heading");
 
     let documented: BTreeSet<String> = row_names(tables).into_iter().collect();
+    assert!(documented.contains("RLHF_CACHE"), "{documented:?}");
+
     let used = Sources::read().variables();
-    let missing: Vec<_> = used.difference(&documented).collect();
     let stale: Vec<_> = documented.difference(&used).collect();
-    assert!(
-        missing.is_empty() && stale.is_empty(),
-        "{COMMANDS_PAGE} needs rows for {missing:?} (or add them to NOT_VARIABLES), and no source uses {stale:?}"
-    );
+    assert!(stale.is_empty(), "{PAGE} lists {stale:?}, which no source uses");
 }

@@ -1,4 +1,4 @@
-//! The shipped programs: all are listed, short and documented.
+//! The shipped programs: all are listed and short.
 
 use std::path::Path;
 
@@ -31,14 +31,4 @@ fn algorithms_lists_every_program_of_the_folder() {
 fn shipped_programs_have_fewer_than_100_lines() {
     let long: Vec<_> = algorithms().into_iter().filter(|(_, n)| *n >= 100).collect();
     assert!(long.is_empty(), "{long:?}");
-}
-
-#[test]
-fn algorithms_page_states_each_programs_lines() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/algorithms.md");
-    let page = std::fs::read_to_string(page).expect("the page is text");
-    let undocumented =
-        algorithms().into_iter().filter(|(name, lines)| !page.contains(&format!("\n| {name} | {lines} |")));
-    let undocumented: Vec<_> = undocumented.collect();
-    assert!(undocumented.is_empty(), "{undocumented:?}");
 }

@@ -6,8 +6,10 @@ use std::path::Path;
 use super::{assert_none, root};
 use crate::markdown::{Page, markdown_files, pages};
 
-const FOLDERS: [&str; 9] = ["bench", "docs", "editors", "interpreter", "kernels", "lang", "setup", "stdlib", "tests"];
-const TOP_LEVEL: [&str; 4] = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md"];
+const FOLDERS: [&str; 10] =
+    ["bench", "changelogs", "docs", "editors", "interpreter", "kernels", "lang", "setup", "stdlib", "tests"];
+const TOP_LEVEL: [&str; 6] =
+    ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "INTERNALS.md", "WRITING.md"];
 
 /// Lines outside fenced blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {

@@ -1,6 +1,6 @@
-//! The manual is the specification: every block under `docs/` is checked, and the manual names all there is.
+//! The manual is the specification: every block under `docs/` is checked.
 //!
-//! `tests/update` writes the messages and tables that pages show.
+//! `tests/update` writes the messages that pages show.
 
 use rlhf_test_support::root;
 
@@ -21,9 +21,10 @@ fn assert_none(what: &str, wrong: &[String]) {
     assert!(wrong.is_empty(), "{what}:\n\n{}", wrong.join("\n\n"));
 }
 
-/// The pages of the manual, and a page of examples that are only tests.
+/// The pages of the manual, the page that explains their notation, and a page of examples that are only tests.
 fn pages_with_examples() -> Vec<Page> {
     let mut examples = pages();
+    examples.push(Page::read("WRITING.md".into()));
     examples.push(Page::read("lang/tests/it/spec/examples.md".into()));
     examples
 }

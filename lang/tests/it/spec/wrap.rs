@@ -1,4 +1,4 @@
-//! The small program that a `fragment` stands in. `docs/writing-pages.md` shows it.
+//! The small program that a `fragment` stands in. `WRITING.md` shows it.
 
 /// A whole program, and how many of its lines come before the fragment.
 pub fn wrap(fragment: &str) -> (String, usize) {
