@@ -119,7 +119,8 @@ pub struct Check {
     /// Check every row of the data instead of the first 256
     #[arg(long)]
     pub all_rows: bool,
-    /// Print the first N rows, up to 256, as the model reads them, with the trained tokens between ⟦ and ⟧
+    /// Print the first N rows, up to 256, as the model reads them, with the trained tokens between ⟦ and ⟧. With
+    /// `--format json`, print their token ids too
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=256))]
     pub show_rows: Option<u16>,
     /// Reward code that may run

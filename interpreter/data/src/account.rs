@@ -2,6 +2,10 @@
 //!
 //! A form is a known layout of rows, such as Alpaca or ShareGPT. The result ends the dataset's status line, so that
 //! users see what is left out.
+//!
+//! The ignored parts are the columns, the nested fields, and the fields of messages that the chat template does not
+//! read, such as `messages[].score`. Empty cells, pandas' index column, and the ids and names that match a tool's
+//! result to its call are not listed. `rlhf check` accounts for the rows that it has read, and a run for all rows.
 
 use std::sync::Arc;
 

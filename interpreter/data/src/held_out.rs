@@ -5,6 +5,9 @@
 //! A prompt is held out if its hash is below a threshold, so rows with the same prompt are always on the same side.
 //! Conversations that share only their opening, such as a greeting, are told apart if they would distort the share.
 //! Such openings are sought among the rows of the first [`MAX_RANKED_PROMPTS`] prompts, so there the order can matter.
+//!
+//! If the prompts are ranked, their held-out number is rounded, and each side gets at least one. Each side numbers its
+//! own rows, so `row` in `samples.jsonl` can be lower than the row's index in the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,6 +5,11 @@
 //!
 //! An addition is a column that is added to the prompt: a system message, an input or a history. A leading column is
 //! one by which a form is recognized, such as `instruction` for Alpaca.
+//!
+//! If several columns could supply a value, the one that the program declares is preferred. A row of SFT data that
+//! lacks the declared columns is read from a whole conversation, such as `messages`, or else from `text`. A
+//! conversation is the prompt, without a last answer, if the row also has a preference pair or the file is given as
+//! `prompts=`. The first row decides whether a file that is given to a program with labels holds pairs.
 
 pub(crate) mod last_answer;
 pub(crate) mod pairs;

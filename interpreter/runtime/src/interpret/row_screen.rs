@@ -4,6 +4,9 @@
 //! To *screen* a row is to tokenize it for that purpose. A small dataset is screened before the run, so that the length of an epoch
 //! is exact. Of a large one only a sample is, and the step screens the other rows as it reads them, unless the sample shows that
 //! this would distort the run's schedule. A verdict depends on nothing but the row, so the ranks can share the work in any way.
+//!
+//! If rows are screened as they are read, a run whose length is given in epochs may end slightly before the announced
+//! iteration.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -2,6 +2,9 @@
 //!
 //! The number of rows follows from the run's length, and is printed at the start. If `where`, `by`, `weight` or
 //! `rounds:` choose rows at run time, it is an upper bound, and the exact count is printed at the end.
+//!
+//! That last line also gives the most times that any row was used, if that is more than once. It does not count what a
+//! run had used before it was resumed.
 
 use std::collections::BTreeSet;
 
