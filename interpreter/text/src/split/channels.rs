@@ -3,6 +3,9 @@
 //! A message is `<|start|>assistant<|channel|>final<|message|>Hello<|end|>`. Its header is the part before
 //! `<|message|>`, and its body the part after. The header of a tool call also names the recipient, as in
 //! `to=functions.f`.
+//!
+//! The `analysis` channel is the reasoning, and the `final` channel is the answer. If the model calls a tool, the
+//! answer is the text in the `commentary` channel before the call.
 
 use std::ops::Range;
 

@@ -1,4 +1,9 @@
 //! A model's tokenizer and chat template.
+//!
+//! A prompt that ends with an assistant message is continued, unless that message has tool calls, an agent has sent it
+//! without `continue_final_message`, or the response is supplied as a list of messages. Content is converted to the
+//! form that the template accepts: a string to a list of parts or the reverse, and tool arguments and lists to JSON
+//! text.
 
 pub mod adapter;
 mod dropped_fields;

@@ -1,5 +1,8 @@
 //! The tokens between two turns of a multi-turn rollout. A sentinel replaces the sampled text in the template, since templates
 //! rewrite earlier turns, and re-tokenizing a text does not always give the sampled ids.
+//!
+//! A long history is shortened before it is rendered. In a template that numbers the turns, the numbers then stop
+//! increasing.
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};

@@ -4,6 +4,8 @@
 //! conversation, which is the form in which a model generates it. If the template's rendering of the full conversation
 //! has every answer in that form, it is used as it is. Otherwise the answers are joined by bridges: the template's text
 //! between one answer and the next.
+//!
+//! An answer ends with the template's end token. The mask includes that token only if it would also stop sampling.
 
 use std::ops::Range;
 

@@ -26,7 +26,7 @@ fn own_templates() -> PathBuf {
     root().join("interpreter/text/tests/fixtures/templates")
 }
 
-/// A template's cells in the manual's table: SFT and rollouts, without tools and with them. Silent differences go to `differences`.
+/// A template's cells in the README's table: SFT and rollouts, without tools and with them. Silent differences go to `differences`.
 fn verdicts(template: &Template, differences: &mut Vec<String>) -> [String; 4] {
     let mut verdict = |compare: fn(&Tokenizer, &Case) -> Outcome, has_tools| {
         let mut codes = BTreeSet::new();
@@ -88,8 +88,8 @@ fn slow_every_published_template_passes_or_is_refused_as_the_manual_says() {
         );
     }
 
-    let page = std::fs::read_to_string(root().join("docs/reference/chat-templates.md")).unwrap();
-    assert!(page.contains(&rows), "the manual's table should be:\n{rows}");
+    let page = std::fs::read_to_string(root().join("tests/tests/it/templates/README.md")).unwrap();
+    assert!(page.contains(&rows), "the README's table should be:\n{rows}");
 }
 
 #[test]
