@@ -1,6 +1,11 @@
 //! Checkpoints that bitsandbytes has quantized to NF4: the description of each matrix, and the matrices that stay dense.
 //!
 //! A matrix `X.weight` holds two codes per byte, in row-major order. The tensors `X.weight.*` hold its scales and lookup tables.
+//!
+//! Under `bits: 4`, a matrix stays dense if the checkpoint left it so, or if the length of its rows is not a multiple
+//! of 64. Q, K and V are stored together, so they all stay dense if one does, and the same holds for the gate and up
+//! projections. The memory forecast takes this into account. The shipped programs default to `bits=4` for such a
+//! checkpoint, unless an adapter is merged into it: quantizing again would round the merged weights.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;

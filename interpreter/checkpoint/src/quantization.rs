@@ -1,4 +1,13 @@
 //! The `quantization_config` of a checkpoint: FP8, MXFP4 and NF4 weights are dequantized on loading, other formats are refused.
+//!
+//! The method `fp8` has E4M3 weights, with scales per block, channel or tensor that are floats or E8M0.
+//! `compressed-tensors` is accepted with E4M3 weights (8-bit `float`), and scales per block, group, channel or tensor.
+//! `mxfp4` has E2M1 weights for the experts only, with one E8M0 scale per 32 inputs. `bitsandbytes` is accepted with
+//! NF4 weights, and scales per block that are f32 or nested. Its FP4 is refused, as are GPTQ, AWQ, NVFP4 and integer
+//! formats.
+//!
+//! Each rank dequantizes its own shard, and rounds it to the nearest number of the model's dtype. Scales for
+//! activations and for the KV cache are ignored.
 
 use std::path::Path;
 

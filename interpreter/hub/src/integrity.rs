@@ -1,6 +1,10 @@
 //! The check of cached weights against the SHA-256 by which the cache names them.
 //!
 //! Each file is read once. A *record* of its size and modification time then shows that it has passed and has not changed.
+//!
+//! Files that other programs have downloaded are checked too. The error for a damaged file says which file to delete,
+//! after which the next run downloads it again. A file is also rejected if its size differs from the one that its
+//! safetensors header implies.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, Write};

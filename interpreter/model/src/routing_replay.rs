@@ -4,6 +4,17 @@
 //! A sampled token's record describes the position that predicted it. It is a row of i64: a checksum of the experts of all layers,
 //! and for replay their ids, a byte or two each. Records add up over pipeline stages. A negative checksum means no record, as for a
 //! response's first token: that is predicted within the prompt, which its group shares.
+//!
+//! The routing of a prompt and of an environment's replies is not replayed, and neither is that of a response which is
+//! scored after another `prompt:`. The load-balancing loss uses the recorded experts. Records survive the selection of
+//! rows, reasoning steps, pools, partial rollouts and resuming.
+//!
+//! The metric `routing_drift` is the fraction of sampled tokens whose experts differ in at least one layer, before the
+//! first update of an iteration. With replay, it counts the tokens for which the router would have chosen other
+//! experts. With `stale` or a pool, it includes the effect of the updates since sampling.
+//!
+//! The checksum takes 8 bytes of host memory per token on each rank of a replica. An id takes one byte, or two with
+//! more than 256 experts, which makes 384 bytes per token for Qwen3-30B-A3B. The planner's forecast includes neither.
 
 use std::ops::Range;
 use std::sync::Arc;

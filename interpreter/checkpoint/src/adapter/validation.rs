@@ -1,4 +1,6 @@
 //! The checks that an adapter's tensors fit a model.
+//!
+//! `rlhf check` can check the tensors for a vision tower only after the base model's weights have been downloaded.
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -1,5 +1,9 @@
 //! Families with multi-head latent attention (MLA; DeepSeek-AI, 2024, arXiv:2405.04434): DeepSeek-V3, whose class Kimi K2 and
 //! Moonlight use too, and GLM-4.7-Flash.
+//!
+//! With multi-head latent attention, the KV cache stores compressed latents instead of keys and values. In bf16 it
+//! takes 54 kB per token for GLM-4.7-Flash and 70 kB for DeepSeek-V3, on every tensor-parallel rank. On a CPU it takes
+//! four times as much.
 
 use std::sync::Arc;
 

@@ -1,4 +1,9 @@
 //! Gemma 4's dense decoder: two sizes of heads, normed values, layers that share keys and values, and per-layer embeddings.
+//!
+//! The layers with full attention have a head size of 512, which is too large for FlashAttention. In E2B and E4B, the
+//! per-layer embeddings are a frozen table, but their projections are trained. The last layers of those models reuse
+//! the keys and values of earlier ones, and need no KV cache. As in transformers, a stored `k_proj`, `v_proj` or
+//! `k_norm` of such a layer has no effect. The vision and audio towers never run, but are copied into a saved model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,11 @@
 //! Qwen4: Qwen3.5's layers with several residual streams and indexed attention. Its MoEs also have n-gram embeddings.
+//!
+//! There are four residual streams, so pipeline stages send four times as much data, and the inputs that `recompute`
+//! saves are four times as large.
+//!
+//! The indexer chooses the 2,048 keys that a query attends to. As in transformers, it gets no gradient and no weight
+//! decay. Its matrix `index_qk_proj` cannot be a LoRA target by name. `all-linear` gives it an adapter that has no
+//! effect, as in PEFT.
 
 use super::{QWEN3_5, QWEN3_5_MOE, size};
 use crate::config::delta::OutputGate;

@@ -1,6 +1,13 @@
 //! Reads the rows of a frozen table from its checkpoint, when a pass needs them.
 //!
 //! No process holds the table. The rows in use stay in the operating system's page cache, which a machine's ranks share.
+//!
+//! The per-layer embeddings of Gemma 4 E2B have 2.3 billion elements, and the n-gram table of Qwen3.8-Flash-Next has 51
+//! billion. They do not count in a model's size. At every decode step, a GPU waits for the host to read the rows. With
+//! `init: random`, the values do not depend on the seed.
+//!
+//! A saved model contains a copy of the table, but an adapter and a resume state do not. Saving needs host memory of
+//! twice the size of the table's largest tensor, which is 9.4 GB for Gemma 4 E2B.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -2,6 +2,10 @@
 //!
 //! A *whole* parameter or configuration is the unsharded one. A *stack* is a tensor that holds the matrices of all
 //! experts of a layer, each of which is a parameter of its own in the model.
+//!
+//! As in transformers, a stored LM head is used even if the configuration says that the embeddings are tied. A tensor
+//! that is missing, unknown, or stored twice with different values is an error. Unlike in transformers, the embedding
+//! of `pad_token_id` is not frozen. The unused ids of a padded vocabulary are never sampled.
 
 mod leftovers;
 mod untrained;

@@ -1,4 +1,7 @@
 //! The frozen part of a model with adapters, as a saved adapter describes it.
+//!
+//! `adapter_training.json` tells a later run to quantize the base again, and PEFT ignores that file. A frozen copy of
+//! the model uses the quantized base too.
 
 use std::path::Path;
 

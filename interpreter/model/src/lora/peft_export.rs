@@ -2,6 +2,10 @@
 //!
 //! transformers 5 holds the experts of a layer in two stacked parameters and its router in a third, which PEFT adapts through
 //! `target_parameters`. Where PEFT can convert them, experts are written as modules instead, which older tools read too.
+//!
+//! Qwen3.5 is always written with `target_parameters`, and so is a model whose targets include `gate_proj` but not
+//! `up_proj`. The tokens of `tokens:` are written as `trainable_token_indices`, and `embed_tokens` and `lm_head` as
+//! `target_modules`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;

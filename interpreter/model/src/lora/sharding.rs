@@ -5,6 +5,13 @@
 //!
 //! A rank's buffer consists of *segments* of the unsharded buffer. Resume states and resharding address the unsharded buffer, and
 //! so do not depend on the layout.
+//!
+//! `zero` does not shard the adapters of experts. To write PEFT's single file, rank 0 gathers all adapters in host
+//! memory, at 8 bytes per parameter.
+//!
+//! The summed gradient of the experts' adapters exists only during the optimizer step, but the memory forecast counts
+//! it beside the activations. With long responses the forecast is therefore too high: by 13 % for Qwen3-30B-A3B at rank
+//! 32 on two simulated H100s.
 
 use std::ops::Range;
 

@@ -3,6 +3,9 @@
 //! These two matrices have a row per token, and are called *tables*. Passes apply either kind of update as a term B·A
 //! that is added to the frozen table, so no table is copied. For trained rows, A holds each row's difference from the
 //! base, and B is a constant one-hot matrix that assigns it to its token.
+//!
+//! Only a loss that uses the outputs for the whole vocabulary needs a copy of the matrix. PEFT's `modules_to_save`, in
+//! contrast, always trains a full copy.
 
 use rlhf_checkpoint::adapter::LM_HEAD;
 use rlhf_checkpoint::composite::module_name;

@@ -1,4 +1,8 @@
 //! The MoE router: top-k selection of experts by softmax or sigmoid scores, its gradient, and the load-balancing loss.
+//!
+//! The load-balancing loss is transformers' `aux_loss`, over all tokens and layers of an update. A prompt that a group
+//! shares counts once, under every plan. Sigmoid scores, as in GLM, are divided by their sum for this loss, as in
+//! DeepSeek-V3.
 
 use rlhf_checkpoint::layers::MoeOp;
 use rlhf_checkpoint::routing::{RouterRule, Scoring};

@@ -1,6 +1,9 @@
 //! The layers of a frozen base in a smaller format than the model's dtype: NF4, as in QLoRA, or their checkpoint's bf16.
 //!
 //! Norms, biases, convolutions and replicated matrices such as routers keep the model's dtype, and so do [`DenseMatrices`].
+//!
+//! A bf16 checkpoint that is trained in f32 by a single rank on an x86 CPU keeps its frozen layers in bf16, which
+//! changes no result. The memory forecast still counts them in f32, and is too high in that case.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,9 @@
 //! The selection of keys in sparse attention. Training, prefill and both decoders select with these functions.
+//!
+//! Of keys with equal scores, the earlier ones are chosen; transformers does not specify this. Rounding can change the
+//! choice between nearly equal scores. There is no kernel for sparse attention: a forward pass computes the scores of
+//! all keys in f32, and masks those that were not chosen. Decoding on a GPU gathers the chosen keys, and never uses a
+//! CUDA graph.
 
 use rlhf_checkpoint::layers::Indexer;
 use tch::{Kind, Tensor};
