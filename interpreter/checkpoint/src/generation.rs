@@ -3,6 +3,9 @@
 //! transformers and vLLM take their sampling defaults from `generation_config.json`, whereas a run samples as its
 //! program says. So that the saved model samples as it did in training, it gets the run's sampler and end tokens. Of
 //! the source checkpoint's other settings, it keeps only those that change no probability.
+//!
+//! The sampler is that of the model's first `generate` call that is not greedy. The end tokens include that of the chat
+//! template. A run lists the settings that it will remove or replace when it starts.
 
 use serde_json::{Map, Value, json};
 

@@ -2,6 +2,8 @@
 //!
 //! Ollama does not run a model's Jinja template. It takes the most similar of its own templates, or else sends the bare prompt.
 //! So the Modelfile has a Go template, which is derived from what the real template writes around placeholder messages.
+//!
+//! The Modelfile also makes the run's system message the default, and has its stop strings and sampling settings.
 
 use std::path::Path;
 

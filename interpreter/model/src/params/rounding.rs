@@ -8,6 +8,18 @@
 //!
 //! The *spacing* is the distance between adjacent bf16 numbers. *Narrowing* is a one-time conversion of wider weights
 //! to bf16, as when a checkpoint is loaded or an adapter is merged.
+//!
+//! A spacing is 0.4 to 0.8 % of the value, so rounding to nearest delays a weight of 0.02 by at least 60 steps at a
+//! learning rate of 1e-6. The price of the offsets is that, once weights have moved by several spacings, the rounding
+//! error of each is 1.4 times as large as with rounding to nearest.
+//!
+//! An EMA model in bf16 uses the offsets of the model that it averages. One in f32 averages that model's bf16 weights,
+//! and not its master weights. LoRA's factors get no offsets: they are trained in f32, and B starts at zero, where even
+//! the first update changes its bf16 copy.
+//!
+//! Narrowing uses the same thresholds in every run, so the errors of successive merges add up. The merged weights of a
+//! vision tower are always rounded stochastically. A frozen copy follows the `rounding:` of its source. Any other
+//! untrained model follows the first trained model with the same checkpoint, or else the program's first trained model.
 
 use std::ops::Range;
 

@@ -1,4 +1,13 @@
 //! Export of a trained model as a Hugging Face directory: weights, the source's tokenizer, its configuration.
+//!
+//! The tokenizer is saved in a form that transformers 4 and 5 read alike. If the source has its tokenizer in
+//! `tokenizer-compat/`, as Qwen4 does, the saved model has those files in its main folder. A replaced chat template is
+//! written to both `chat_template.jinja` and `tokenizer_config.json`. Image settings such as `max_pixels` are removed
+//! from the latter, since they would override the limit of `image_tokens:` in the configuration of the image processor.
+//!
+//! A vision-language model keeps the source's processor files, and the tensors outside its decoder under their original
+//! names. A reward model gets a padding token that ends no text, since transformers scores the last token that is not
+//! padding. If it is saved as an adapter, its card shows how to set `pad_token_id`.
 
 use std::fs::{self, File};
 use std::io::Write;
