@@ -1,6 +1,9 @@
 //! The calls of models that only their servers hold.
 //!
 //! One section makes such a call. Each of its ranks sends the responses that it holds, as token ids, and keeps the scores.
+//!
+//! Before the student is loaded, the run waits for each server and compares its vocabulary with the student's. The
+//! comparison skips tokens with other characters than ASCII letters and digits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
