@@ -175,7 +175,8 @@ pub enum Deny {
 /// `rlhf fmt`
 #[derive(Debug, Args)]
 pub struct Fmt {
-    /// Programs to rewrite in place; `-` formats standard input to standard output
+    /// Programs to rewrite in place; `-` formats standard input to standard output. Comments are kept, and code with a
+    /// syntax error is not changed
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<String>,
     /// Do not write files; exit with code 1 if a file is not formatted
@@ -445,7 +446,8 @@ pub struct Profile {
     /// CPUs]
     #[arg(long, value_name = "N", value_parser = ranks)]
     pub ranks: Option<usize>,
-    /// CPU threads per rank [default: the machine's cores, divided among its ranks]
+    /// CPU threads per rank; on CPUs, give the same `--ranks` and `--threads` as for training [default: the machine's cores,
+    /// divided among its ranks]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
     /// Write the profile to this file, such as cluster.json for `--on`, instead of the cache directory, where the planner looks for it
@@ -543,8 +545,9 @@ pub struct Run {
     /// Files of params
     #[command(flatten)]
     pub params: ParamsFiles,
-    /// Resume the run in this directory with its saved program, params, seed and plan; `steps=N` or `epochs=N` extends it. Runs its
-    /// reward code
+    /// Resume the run in this directory with its saved program, params and seed; `steps=N` or `epochs=N` extends it,
+    /// even if the program has no such param. The plan, the device, the threads, `--keep`, `--keep-best`,
+    /// `--keep-every` and `--skip-non-finite` stay as they were unless you give them. Runs its reward code
     #[arg(long, value_name = "DIR", conflicts_with_all = ["params", "seed", "out", "watch"])]
     pub resume: Option<PathBuf>,
     /// Start a new run from a state of another, by default its latest, with the params or the program that are given in place of its
@@ -836,23 +839,30 @@ fn volume(text: &str) -> Result<Volume, String> {
 /// `rlhf eval`
 #[derive(Debug, Args)]
 pub struct Eval {
-    /// The expression, such as `mean(clipped(exp(lp - old), adv, 0.2))`
+    /// The expression, such as `mean(clipped(exp(lp - old), adv, 0.2))`. Its value is printed as JSON, with `null` for
+    /// none
     #[arg(allow_hyphen_values = true)]
     pub expression: String,
     /// Params of the program that `--use` names
     #[arg(value_name = "NAME=VALUE")]
     pub params: Vec<String>,
-    /// Import the functions of a module, such as std.ppo, of a library, or of one program with its params. Can be repeated
+    /// Import the functions of a module, such as std.ppo, of a library, or of one program with its params. Use `--let`
+    /// for a state or a column that a function reads. Can be repeated
     #[arg(long = "use", value_name = "MODULE")]
     pub uses: Vec<String>,
     /// Define an input: `name=VALUE`, `name[AXES]=VALUE` or `name[AXES]=@file.json`. Nested lists are the axes in the order
     /// named; lists of different lengths make an axis ragged. Can be repeated
     #[arg(long = "let", value_name = "NAME[AXES]=VALUE")]
     pub lets: Vec<String>,
-    /// Take inputs from a batch that `run --inspect` or a failure has recorded, and functions from its run's program
+    /// Take inputs from a batch that `run --inspect` or a failure has recorded, and functions from its run's copy of
+    /// the program, unless you pass `--use`. No model or reward is called. Write `B` in place of an axis that is
+    /// derived from it, as by `rows D = B where …`. Values per token cannot be combined with values per reasoning step,
+    /// or with the tokens of a pool
     #[arg(long, value_name = "FILE")]
     pub batch: Option<PathBuf>,
-    /// Also print the gradient with respect to this input. Can be repeated
+    /// Also print the gradient with respect to this numeric input; the expression must be a scalar. All other inputs
+    /// are constants, even if they had a gradient in the run. If you repeat the flag, `grad` maps each name to its
+    /// gradient
     #[arg(long, value_name = "NAME")]
     pub grad: Vec<String>,
     /// Output format of diagnostics
@@ -877,7 +887,7 @@ pub struct Doc {
 /// `rlhf new`
 #[derive(Debug, Args)]
 pub struct New {
-    /// File to create; `.rlhf` is appended to a name without an extension
+    /// File to create; `.rlhf` is appended to a name without an extension. An existing file is never overwritten
     pub file: Option<String>,
     /// Shipped algorithm to copy. `rlhf new` without arguments lists them
     #[arg(long, value_name = "NAME")]

@@ -3,6 +3,12 @@
 //! A *record* is the JSON file that shows one batch, for `--inspect` or after a failure. A *push* is the negated
 //! gradient of the loss at an output of the model: where it is positive, the update tries to raise that output. A
 //! *binding* is a name that the program gives to an expression.
+//!
+//! For a critic, the output is the predicted value, and for a reward model it is the score. The recorded
+//! log-probabilities are NaN for rows that the loss does not use.
+//!
+//! A record omits, and lists as omitted, a value over the whole vocabulary and its gradient, a value that depends on a
+//! call which has not run yet or runs on other ranks, and the result of a call that the program never uses.
 
 use std::collections::BTreeSet;
 
