@@ -1,5 +1,9 @@
 //! The user's files in the folders that a run replaces or removes. A run deletes only what it has written. What cannot stay where it
 //! is moves to [`FOLDER`].
+//!
+//! These files move: an edited file that each save writes anew, other weights that would be loaded instead of the new
+//! ones, and anything in a resume state or in a checkpoint that expires. A model card or a Modelfile of version 0.4.0
+//! that still ends with its line "Written by rlhf" also moves, without a notice.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -2,6 +2,14 @@
 //!
 //! A digest depends neither on a file's spacing nor on the order of its keys. Resume states store digests, so the hash
 //! must never change.
+//!
+//! The cells are those of the declared columns, of `data_source`, and of the columns that a reward's signature takes. A
+//! class, a factory, a decorated function, a function of an installed package and one that uses its `**kwargs` are
+//! taken to read every column. Identical rows are matched in their order.
+//!
+//! An edited row is a new row, so the old one loses its entries in pools and its values in per-row states. A state that
+//! is indexed by a column keeps a value as long as any row has that index. If held-out rows are edited, the gain pairs
+//! the results of the unchanged rows only, and the choice of the best checkpoint starts over.
 
 use std::hash::Hasher;
 

@@ -6,6 +6,10 @@
 //!
 //! A rank may already be working on a later iteration, but that work cannot have changed a model. So once all ranks
 //! have finished the committed iteration, their calls are cancelled and their collectives are aborted.
+//!
+//! A signal to any process of the run closes it. A second Ctrl-C exits without saving, whereas a second SIGTERM is
+//! ignored. If a failed iteration has already updated a model, the saved model includes that update, but the resume
+//! state does not.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

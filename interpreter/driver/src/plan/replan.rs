@@ -1,4 +1,11 @@
 //! `--plan auto` for a resumed run: a search with the lengths that the run has recorded.
+//!
+//! On the same nodes, the search reuses the run's `--ranks` and `--on`. The run changes its plan only if the nodes or
+//! devices have changed, if the new plan saves at least [`MIN_GAIN`] of an iteration, or if only the new plan fits into
+//! memory.
+//!
+//! Each machine searches by itself, from the `lengths.json` in its run directory. If separate copies of that file lead
+//! to different plans, the run refuses to start.
 
 use rlhf_hub::progress::Observer;
 use rlhf_lang::display::number::{count, percent};

@@ -1,6 +1,9 @@
 //! The inputs that have changed since a run last read them, and what that means for its results.
 //!
 //! The ranks warn of changed data and weights, since only they know which rows and weights they read.
+//!
+//! Paths in params are relative to the working directory. A `command` reads its files on every call, so after an edit
+//! of one, the gain gets a new baseline and the choice of the best checkpoint starts over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

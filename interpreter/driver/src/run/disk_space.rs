@@ -1,4 +1,7 @@
 //! The disk space that a run's saves need, compared with what is free before any model loads.
+//!
+//! The need covers the models, their adapters, the kept checkpoints, one resume state, the temporary checkpoint of an
+//! inference server, and the headers and indexes of all these. It does not cover the growth of logs and pools.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

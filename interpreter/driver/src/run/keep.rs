@@ -1,4 +1,7 @@
 //! Checkpoint retention: `--keep` and `--keep-best`, validated against the program, and the default best checkpoint.
+//!
+//! The default criterion is the summary's main metric, or for a mixture the mean of its tasks' main metrics. If its
+//! direction is unknown, the criterion is the first metric with a known direction that is not a KL divergence.
 
 use rlhf_lang::graph::{Direction, Graph, MetricFacts};
 use rlhf_plan::job::{BEST, Criterion, Job, Keep};

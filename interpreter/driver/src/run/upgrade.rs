@@ -2,6 +2,10 @@
 //!
 //! A new version may ship other texts of a program such as `grpo`, or of a module such as `task.sums`. That must not
 //! count as an edit by the user, so the run continues with the copies that it has stored.
+//!
+//! The remaining runs of a continued sweep use the stored copies too. The functions of the standard library are the
+//! exception: a resumed run gets their current version, and uses its stored copy only for one that is no longer
+//! shipped. In a clone of the repository, an uncommitted edit in `algorithms/` counts as an edit by the user.
 
 use std::path::Path;
 

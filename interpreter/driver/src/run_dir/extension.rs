@@ -2,6 +2,14 @@
 //!
 //! A run's *length* is its `Schedule`: a number of iterations or of epochs. A complete run has no resume state, but an
 //! *end state*, which usually omits the weights and the optimizer state.
+//!
+//! The end state is `end-state/`. A user who deletes it can still start a new run from the saved model. Without the
+//! optimizer state, the master weights, the EMA weights and the older weights for `stale:` are initialized from the
+//! saved models.
+//!
+//! With the optimizer state, an extended run equals one that began with the greater length, except in two cases. The
+//! program may depend on the length, as a decaying learning rate does. Or it may use partial rollouts, of which the
+//! shorter run has not begun the batches after its last iteration.
 
 use std::path::Path;
 use std::{fs, io};

@@ -2,6 +2,13 @@
 //!
 //! One input can have several files, such as the shards of a checkpoint. They are hashed in order into one running
 //! SHA-256, so the digest after the last file is that of the whole input.
+//!
+//! The manifest has hashes of the program, its libraries, the data, the templates, and each model's configuration and
+//! tokenizer. Weights are represented by a sample of 16 MB, which detects further training but can miss an edit of a
+//! few elements. Code includes the scripts that a command or another script names, and the local modules that these
+//! files import. For a command, a module counts only if it is in the command's folder or the program's. Installed
+//! packages, services and files that code merely reads are not covered. A report combines runs into a mean curve only
+//! if they have the same inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -1,4 +1,6 @@
 //! The resume state of a run directory: reading, recovering and removing it.
+//!
+//! A state is refused if one of its files is damaged, is missing, or belongs to another save.
 
 use std::path::{Component, Path, PathBuf};
 

@@ -1,4 +1,6 @@
 //! Retries of the last save while the disk is full or unreachable. Until it succeeds, the weights exist only in memory.
+//!
+//! Ctrl-C or SIGTERM ends the retries. If such a signal had already stopped the run, only a second Ctrl-C does.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -1,6 +1,9 @@
 //! Keeps earlier resume states for branches, and thins them with age.
 //!
 //! A kept state is hard-linked with the resume state that it was, so it takes room only after the next save.
+//!
+//! Without hard links the files must be copied, so states are then kept only with `--keep-every`. A quota cannot be
+//! detected in advance, so one state is removed each time that a save fails.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,6 @@
 //! The logs of a run: `metrics.jsonl` and `samples.jsonl`.
+//!
+//! The evaluation at the end of a run that `--iterations` has stopped stays in the metrics when the run is resumed.
 
 use std::collections::BTreeMap;
 use std::fs::File;

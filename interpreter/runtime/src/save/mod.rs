@@ -4,6 +4,10 @@
 //! and writes them in a thread, beside the next iterations. At most one save is under way.
 //!
 //! A *start* is one launch of a run: each resumption is a new start.
+//!
+//! If the copy would take more than half of a rank's free host memory, training pauses until the shard is on disk
+//! instead. A model is one `model.safetensors`, or an index and files of at most 5 GB. Several ranks write separate
+//! files if it exceeds 8 MB.
 
 mod changed_inputs;
 mod contents;

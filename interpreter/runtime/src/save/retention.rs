@@ -4,6 +4,12 @@
 //! changes old ones.
 //!
 //! A best checkpoint that `--keep-best` has not asked for never fails a run: it yields to a save that lacks room.
+//!
+//! By default, the starting model competes for the best checkpoint without being copied, and the later of two equal
+//! models wins. The checkpoint yields after the kept states, and a disk without hard links gets copies of models of up
+//! to 2 GB only. With `--keep-best`, the starting model does not compete, the earlier of two equal models wins, and the
+//! checkpoint is counted by the check of the disk space, copied if necessary and never removed. If a run resumes with
+//! another metric, the best checkpoint so far becomes `checkpoint-best-earlier-N`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,7 @@
 //! The interval between periodic saves, which adapts to their cost.
+//!
+//! Saving may block training for at most 5 % of the time, and keep the disk busy for at most a third of it. Both limits
+//! cover the models and the resume states together.
 
 use std::time::{Duration, Instant};
 

@@ -3,6 +3,10 @@
 //! Every rank adds to one counter in the shared store when its work has advanced. The run is *silent* while that counter stands
 //! still, so a long call on one rank keeps all others waiting without a limit. One thread asks the store, which blocks while rank 0
 //! is frozen; another one measures the silence; a third sends the [`heartbeat`].
+//!
+//! Every layer, token or reward that is computed is progress, and so is every tensor that is read or written. Waiting
+//! for a call with a `timeout:` is progress until that expires, so a call that is merely slow never stops a run. The
+//! warning comes after a minute of silence, or after half of `--patience` if that is shorter.
 
 mod heartbeat;
 mod stall;

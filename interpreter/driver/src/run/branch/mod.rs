@@ -1,6 +1,20 @@
 //! Branches: `rlhf run --from RUN@ITERATION`.
 //!
 //! A branch is a new run directory whose first resume state is its parent's, hard-linked. From then on it is a resumed run.
+//!
+//! Models, datasets, states and pools are matched with the parent's by name. The program, its libraries and its params
+//! are the parent's, unless the command names a program, which then gets those of the parent's overridden params that
+//! it declares. The seed and the dtype are always the parent's. The plan and the flags of a resumed run are inherited
+//! unless they are given, and a new model causes the calls to be placed anew.
+//!
+//! A trained or EMA model keeps its weights and its optimizer state, so its base, head, `lora:`, dtype and kind of
+//! moments must not change. Of a complete parent, a branch inherits only what an extension would. Frozen and new models
+//! are loaded from their checkpoints. The current epoch continues with its unused rows and any new ones, even if the
+//! batch size or the filter has changed. The baseline evaluation, the best checkpoint, the logs and the trackers' runs
+//! are the branch's own.
+//!
+//! The parent's files are copied if the branch is on another file system. Repeating the command with
+//! `--out DIR --continue` resumes the branch.
 
 mod differences;
 mod directory;

@@ -2,6 +2,16 @@
 //!
 //! Resuming and branching ask the same question of each pool, state, response in flight and evaluation: whether the digest of
 //! everything upstream of it is the same on both sides.
+//!
+//! Upstream are formulas, sampling options, limits, prompts, the declarations of models and rewards, and the files that
+//! those read. The learning rate, the batch size, the plan, and a reward's `timeout:` and `workers:` are not. An
+//! outdated pool starts empty, and an outdated per-row state is reset. A scalar state is reset only if its type or its
+//! initial value has changed. Responses in flight are sampled again if they are outdated, or if a pool, a state or the
+//! position in the data is reset. After an outdated evaluation, the next one is the baseline of the gain.
+//!
+//! A reward depends on the files that its declaration names, and on those that they import. One that uses `importlib`
+//! or `sys.path` depends on every local file. A local file that no reward names or imports counts for every `python`
+//! and `command` reward.
 
 mod digest;
 
