@@ -1,8 +1,9 @@
 """Keeps a launch on the code that it began with. The first worker to import a local file copies it for all later ones.
 
-The copies are in `.imports/`, which only the user can read, and they remain there if the run is killed. The modules that a
-file names in `import` statements are copied with it if they are in its folder or a subfolder. Any other module, such as one
-that `importlib` loads, is copied at its first use, so an edit before that does reach the workers.
+The copies are in `.imports/`, which only the user can read, and they remain there if the run is killed. The modules
+that a file names in `import` statements are copied with it if they are in its folder or a subfolder. Other modules,
+such as one that `importlib` loads, are not copied in advance, so an edit before their first use does reach the
+workers.
 """
 
 import ast
