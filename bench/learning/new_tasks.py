@@ -1,4 +1,4 @@
-"""Runs the README's commands on four public tasks, for two tables of docs/results/learning.md.
+"""Trains on four public tasks that rlhf does not ship, for two tables of docs/results/learning.md.
 
 CLONES is a folder with clones of PolyAI-LDN/task-specific-datasets, cardiffnlp/tweeteval, sonos/nlu-benchmark and
 INK-USC/CommonGen. The last must be at commit f5a4d01, which still has the data.

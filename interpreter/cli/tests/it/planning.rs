@@ -332,11 +332,10 @@ fn partial_rollouts_are_advised_where_devices_wait_for_long_responses() {
 }
 
 #[test]
-fn readme_shows_a_plan_as_printed() {
+fn manual_shows_a_plan_as_printed() {
     let read = |name: &str| std::fs::read_to_string(rlhf_test_support::root().join(name)).expect("it is text");
-    let readme = read("README.md");
-    let mut lines =
-        readme.lines().skip_while(|line| !line.starts_with("$ rlhf plan")).take_while(|line| *line != "```");
+    let page = read("docs/results/gpu-estimates.md");
+    let mut lines = page.lines().skip_while(|line| !line.starts_with("$ rlhf plan")).take_while(|line| *line != "```");
 
     let scene = Scene::scripted();
     scene.write("Qwen/Qwen3-8B/config.json", &read("bench/dry_card/shapes/Qwen3-8B.json"));
