@@ -19,7 +19,7 @@ FAMILIES = [
     *("olmo2", "olmo3", "granite", "granite4", "smollm3", "seed-oss", "gpt-neox", "gpt2"),
 ]
 # The comparisons that fail, by fixture: these servers are started without adapters.
-# docs/reference/inference-servers.md has the causes.
+# The README in this folder has the causes.
 EXCEPTIONS = {name: ["adapter"] for name in ("phi3", "granite4", "gpt2")}
 PROGRAM = """
 data held = jsonl("held.jsonl") {{ question: text }}

@@ -9,6 +9,9 @@
 //! | send | the tensor stays allocated until this rank waits: for that send, or for any peer. The next stage of a pipeline keeps pace, and is at most one message per stage behind |
 //! | receive, and a peer's broadcast | zeros |
 //! | adding to a counter of the store | every rank adds as much |
+//!
+//! A rank with fake peers runs the real reward code. It prepares a save after every iteration, but does not write it.
+//! If the host has too little memory for offloaded state, the rank skips those copies.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

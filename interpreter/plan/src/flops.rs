@@ -1,4 +1,9 @@
 //! The FLOPs of a model's passes, as model FLOPs utilisation (MFU) counts them: matmuls and causal attention, without recomputation.
+//!
+//! Only tokens that a model has processed count, so a shared prompt counts once. Vision towers, recurrent states and
+//! the work of inference servers are left out. The FLOPs are divided by the whole duration of the calls, which includes
+//! communication, optimizer steps and waiting for an environment. No MFU is shown for CPUs, for a mix of GPU types, or
+//! for a GPU whose peak had to be guessed.
 
 use std::ops::{AddAssign, Sub};
 

@@ -1,5 +1,7 @@
 //! A connectivity probe of the ephemeral ports that gloo and NCCL use between machines. Behind a firewall both would hang until
 //! the run's timeout, and name no address.
+//!
+//! If `GLOO_SOCKET_IFNAME` is set, these ports are not tested, and only the rendezvous address is.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Cluster descriptions for `--on`: a known device kind, a TOML file, a profile, or this machine.
+//!
+//! A profile of one machine or of one NVLink rack has not measured the network, so the default network speed is
+//! assumed. A cluster with more machines than its profile gives each the bandwidth of a measured one.
 
 use std::path::{Path, PathBuf};
 

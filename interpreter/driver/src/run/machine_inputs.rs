@@ -1,4 +1,10 @@
 //! The digests of this machine's inputs, which the ranks compare with those of the other machines.
+//!
+//! Code and data are compared in full. Weights are compared by samples, which reveal another fine-tune or a replaced
+//! tensor, but can miss an edit of a few values. The program's folder and the hub's cache may be at different paths.
+//! Not compared are libtorch, drivers, installed packages, commands on the `PATH`, two builds with the same version
+//! number, image files, the files and variables that a reward reads, modules that it first imports after training has
+//! begun, and functions from Python.
 
 use std::path::{Path, PathBuf};
 

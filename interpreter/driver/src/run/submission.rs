@@ -1,6 +1,10 @@
 //! The checks of a job before it waits in a cluster's queue: those of a run that need no device. They write nothing to its directory.
 //!
 //! The nodes may have files, packages and disks that this machine lacks, so an error that depends on those is a warning.
+//!
+//! The layout and the memory are checked only if every model's `config.json` is on this machine or on the hub. A
+//! printed job, which includes every Kubernetes job, also skips the rewards, the `--out` directory and the disk space.
+//! A program that exists only in the container is checked when the pods start.
 
 use std::path::Path;
 use std::sync::Arc;

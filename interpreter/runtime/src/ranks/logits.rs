@@ -1,4 +1,8 @@
 //! The ranks' agreement on how tensor-parallel samplers exchange their logits.
+//!
+//! With an all-to-all, each rank samples only its own share of the responses. For 256 responses of Qwen3-8B with `tp:
+//! 4`, a rank then sends 29 MB per step instead of the 117 MB of an all-gather, but NCCL needs an estimated 1.3 GB of
+//! buffers. The sampled tokens are the same either way.
 
 use rlhf_comm::World;
 use rlhf_plan::job::{DeviceType, Job};

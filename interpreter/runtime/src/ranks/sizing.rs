@@ -1,4 +1,6 @@
 //! The sizes of a run's passes and KV caches, from the memory that is free on all its ranks.
+//!
+//! Micro-batches that a plan fixes with `micro` are not shrunk. If a KV cache still cannot be allocated, it is halved.
 
 use rlhf_comm::{Combine, Group};
 use rlhf_graph::display::number;

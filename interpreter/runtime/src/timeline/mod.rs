@@ -6,6 +6,9 @@
 //!
 //! A *span* is one named interval of a rank's time, a *record* holds the spans of one iteration, and a *move* is a
 //! weight sync.
+//!
+//! An iteration that does not finish is not stored. If iterations overlap, an alignment of the clocks that is due waits
+//! for the next save or evaluation.
 
 mod clock;
 mod labels;

@@ -1,4 +1,8 @@
 //! Sampling by inference servers (vLLM or SGLang): every turn of every response is one request, unless a server ends it early.
+//!
+//! A request has its prompt as token ids, has its own seed, and asks for no sampling penalties. Tokens beyond the point
+//! at which the built-in decoder would stop are dropped. If the servers have different context lengths, the shortest
+//! one applies to all.
 
 mod routing;
 
