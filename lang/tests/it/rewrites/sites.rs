@@ -26,7 +26,7 @@ pub fn expressions(file: &File) -> Vec<&Expr> {
         ItemKind::State(state) => vec![&state.init],
         ItemKind::Fn(function) => vec![&function.value],
         ItemKind::Eval(eval) => sizes(&eval.axes).chain([&eval.every]).collect(),
-        // The options are left out: `iterations:` beside `epochs:` must be a param (programs.md).
+        // The options are left out: `iterations:` beside `epochs:` must be a param (`rlhf doc step`).
         ItemKind::Step(step) => Vec::from_iter(step.batches.iter().flat_map(|batch| {
             sizes(&batch.axes).chain(&batch.filter).chain(batch.priority.iter().map(|(_, score)| score))
         })),
