@@ -76,12 +76,12 @@ impl Original {
         if self.calls_reward(value) && (uses.len() != 1 || self.is_in_train(uses[0])) {
             return None;
         }
-        // Responses are selected above `train` (axes.md).
+        // Responses are selected above `train` (values.md).
         let is_rollout = matches!(self.meaning(name.span), Some(NameKind::Rollout(_)));
         if is_rollout && uses.iter().any(|span| self.is_in_train(*span)) {
             return None;
         }
-        // Each call of `uniform` draws its own numbers, and an axis is introduced once (axes.md).
+        // Each call of `uniform` draws its own numbers, and an axis is introduced once (values.md).
         let has_bracket =
             matches!(&value.kind, ExprKind::Call { axes, .. } | ExprKind::Member { axes, .. } if !axes.is_empty());
         if uses.len() != 1 && (calls(value, "uniform") || has_bracket) {
@@ -220,7 +220,7 @@ impl Original {
         let typed = expressions(self.file()).into_iter().filter_map(|expr| Some((self.type_of(expr)?, expr)));
         // Axes and models are no values.
         let mut values = Vec::from_iter(typed.filter(|(ty, _)| !["axis", "axes", "model"].contains(&&**ty)));
-        // `append` takes a rollout by the name of its call (state.md).
+        // `append` takes a rollout by the name of its call (`rlhf doc append`).
         for statement in
             statements(self.file()).iter().filter(|statement| matches!(statement.kind, StmtKind::Next { .. }))
         {
