@@ -1,4 +1,8 @@
 //! The responses that a call with `stale` has sampled ahead of their iteration, and their form in a resume state.
+//!
+//! A resume state takes 8 bytes for each token of these responses, and also has the messages of unfinished episodes.
+//! However many slices there are, it holds no more old versions of the weights than with `stale: 1`. When a run
+//! resumes, every sampling rank loads all open responses.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -7,6 +7,9 @@
 //!
 //! For example, with two slices a round samples the second slice of batch 0, which the step then uses, and the first
 //! slice of batch 1. *Given* tokens are those from `prefix:`.
+//!
+//! An inference server gets a separate request for each slice, with its own seed, so it need not be able to pause a
+//! response.
 
 use std::collections::HashMap;
 use std::rc::Rc;
