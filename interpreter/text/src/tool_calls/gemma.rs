@@ -1,6 +1,8 @@
 //! Gemma 4's tool calls: the syntax of their arguments, and the tokens around their results.
 //!
 //! Arguments are like JSON, but keys have no quotes, and a string stands between two [`QUOTE`] tokens, without escapes.
+//!
+//! A string therefore cannot contain that token, and a key without quotes ends at its first colon.
 
 use serde_json::Value as Json;
 

@@ -2,6 +2,8 @@
 //!
 //! An attempt is anything that the model began as a call: either a parsed call, or the error message that the model
 //! will be shown.
+//!
+//! A call inside a reasoning block is never executed. Some inference servers accept one if the block is left unclosed.
 
 use std::sync::LazyLock;
 
