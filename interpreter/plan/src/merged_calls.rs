@@ -1,6 +1,9 @@
 //! Forward calls that run as one, such as DPO's two calls of the reference model. Each prompt is then computed once.
 //!
 //! The earliest of them is the *leader*. It also computes the outputs of its *followers*, if they have its mesh.
+//!
+//! The calls must have the same prompt for each row. The metrics report the `computed` tokens of all of them under the
+//! leader's name.
 
 use rlhf_graph::{ExprRef, Forward, ForwardOutput, Graph, NodeId, NodeKind, RolloutId, Selection};
 

@@ -1,4 +1,8 @@
 //! The trained models whose adapters lie on one frozen base.
+//!
+//! For example, PPO's policy and critic share one base with `lora=`. Two models must load the same checkpoint with the
+//! same `bits` and dtype, and be sharded alike on the same devices. If that checkpoint is a saved adapter, they share
+//! no base.
 
 use rlhf_graph::{Graph, Init, ModelId, ModelKind};
 
