@@ -11,7 +11,7 @@ import subprocess
 import uuid
 from pathlib import Path
 
-from scene import CACHE, assert_updated, manual_block
+from scene import CACHE, assert_updated, edit, manual_block
 from scripted import call
 from servers import wait_until
 
@@ -148,7 +148,8 @@ def unreachable(scene):
 def docker(scene):
     """The real client, without a daemon."""
     with Path("sandbox.py").open("a") as file:
-        file.write(f"VARIABLES['DOCKER_HOST'] = {scene.variables['DOCKER_HOST']!r}\n" + manual_block("--pids-limit"))
+        file.write(f"VARIABLES['DOCKER_HOST'] = {scene.variables['DOCKER_HOST']!r}\n")
+    edit("coder.py", "tests_pass, workspace\n", "tests_pass\nfrom docker_sandbox import workspace\n")
     scene.policy.play(FIX)
     run = scene.start("fix.rlhf", "group=2", f"coder.timeout={scene.limit(5)}").wait(1, "the container did not start")
     assert "R403" in run.said() and "no-daemon" in run.said() and not scene.has_trained()

@@ -1,10 +1,11 @@
-"""A folder with the files of the manual's pages, a scripted model, and the runs that train it."""
+"""A folder with the files of `example/` and of the manual's pages, a scripted model, and the runs that train it."""
 
 import itertools
 import json
 import os
 import re
 import shlex
+import shutil
 import threading
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from transformers import LlamaForCausalLM
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ["SANDBOX_CACHE"])
 TEMPLATE = ROOT / "interpreter/text/tests/fixtures/templates/own-tagged.jinja"
+EXAMPLE = ROOT / "tests/sandbox/example"
 PAGES = [ROOT / "docs/guides/coding-agents.md", ROOT / "docs/guides/agents.md"]
 BLOCKS = [block for page in PAGES for block in BLOCK.finditer(page.read_text())]
 
@@ -75,6 +77,7 @@ class Scene:
         self.policy = policy
         self.patience = patience
         self.folder = Path.cwd()
+        shutil.copytree(EXAMPLE, self.folder, dirs_exist_ok=True)
         for block in BLOCKS:
             if block["file"]:
                 Path(block["file"]).parent.mkdir(parents=True, exist_ok=True)

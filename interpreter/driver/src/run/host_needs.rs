@@ -21,7 +21,8 @@ const WORKING_BYTES: f64 = 2000.0;
 /// Private memory of an environment's supervisor, and of each of its workers.
 const SUPERVISOR_BYTES: f64 = 40e6;
 const WORKER_BYTES: f64 = 3.5e6;
-/// Bytes of an agent's process with the `openai` client.
+/// Bytes of an agent's process with the `openai` client. Together with its worker, an episode takes about 19 MB. The
+/// memory of the agent's tools is not counted.
 const AGENT_BYTES: f64 = 16e6;
 
 /// The needs of a machine's ranks beside their tensors.
