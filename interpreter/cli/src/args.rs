@@ -62,12 +62,34 @@ pub enum Command {
     Run(Run),
     /// Train with each combination of the programs, param values and seeds that you list, and compare the runs in one
     /// report
+    ///
+    /// The sweep checks all variants before it trains any, and can have at most 1,000 runs. A failed run does not stop
+    /// the others, but the exit code is then 1. The report counts only complete runs. `rlhf report DIR` writes it at
+    /// any time, and the plots are also saved as curves.svg. Strings in a params file are never split at commas.
+    ///
+    /// To continue a sweep, repeat its command. You can change the seeds, the values to compare, the threads, the
+    /// ranks, the plan and the trackers. Runs of values that you remove stay on disk, but leave the report. If you add
+    /// a program or vary another param, pass the old directory to `--out`. You need a new directory after you edit a
+    /// program, or change a param that does not vary, `--iterations`, `--device`, `--dtype` or `--no-save`. If an input
+    /// such as a data file has changed, undo the change, or delete the runs that used the old version.
+    ///
+    /// A param for one program, such as `ppo:lr=2e-4`, or `"ppo:lr" = 2e-4` in a params file, overrides a plain `lr=`.
+    /// A program is named after its file, so the files must have different names.
     Sweep(Sweep),
     /// Write an HTML report of a run or a sweep, or a comparison of several
     Report(Report),
     /// Chat with a trained model
+    ///
+    /// Type /clear to start a new conversation, and press Ctrl-D to exit. A model without a chat template completes
+    /// each line as plain text. The model is prompted as in the run's evaluation, or else as in its training. A system
+    /// message from the data is used if the first 256 rows all have the same one. The command cannot reproduce system
+    /// messages that differ between rows, text that the program adds to a row, a `prefix:` or an environment's
+    /// messages, and lists these parts when it starts.
     Chat(Chat),
     /// Evaluate a run's model with lm-evaluation-harness, and add the scores to its report
+    ///
+    /// If the run trained several models, the first one is evaluated. New scores replace earlier ones for the same
+    /// checkpoint, task and number of shots.
     Benchmark(Benchmark),
     /// Convert a run's f32 model to bf16, using a way of rounding that preserves the small changes made by training
     Export(Export),

@@ -1,6 +1,8 @@
 //! The page and the image of a sweep.
 //!
 //! Only a sweep of several programs shows wall times. Repeating any other sweep therefore gives identical files.
+//! So does stopping and continuing it, if its runs resume bit for bit, and have the same thread counts, warnings and
+//! micro-batch sizes as they would have had without the interruption.
 
 use rlhf_graph::display::number::count;
 use rlhf_plan::job::failing_reward;

@@ -210,7 +210,11 @@ class Tail:
 
 
 def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
-    """A line of metrics.jsonl under the names that trackers get."""
+    """A line of metrics.jsonl under the names that trackers get. Its iteration is the tracker's step.
+
+    A metric keeps its name from the program. An evaluation's metric becomes `eval/NAME` if training has a metric of the
+    same name. Timings are under `seconds/` and `run/`, and sources under `eval_by_source/` and `step_by_source/`.
+    """
     if line["kind"] == "eval":
         shared = {name for name in line["metrics"] if name in ambiguous or "." in name or name.endswith("/failed")}
         values = {f"eval/{name}" if name in shared else name: x for name, x in line["metrics"].items()}
@@ -258,7 +262,10 @@ def transcript(messages: list[dict[str, Any]]) -> str:
 
 
 class Relay:
-    """Sends new lines to a tracker. Iterations that a resumed run repeats identically are sent once."""
+    """Sends new lines to a tracker. Iterations that a resumed run repeats identically are sent once.
+
+    On GPUs, a repeated iteration may have other metrics. Those are sent too, and the tracker keeps both values.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
