@@ -2,6 +2,14 @@
 //!
 //! A *push* is the negative gradient of the loss with respect to an output of the trained model. A positive push on a
 //! token's log-probability means that the loss favours making that token more likely.
+//!
+//! For a rollout `roll`, the value `roll.push` belongs to the whole loss, and `roll.push_1`, `roll.push_2` and so on
+//! belong to its terms. `roll.entropy_push` is the push on the entropy, and `roll.end_push` that on the value
+//! prediction after the last token. Rows count from 0 here, and from 1 in messages and tables.
+//!
+//! A record is written for each trained model of an inspected iteration, for a failed update, and for the first update
+//! of each model that `--skip-non-finite` skips. Secrets are masked. A resumed run keeps all records, and the report
+//! shows the latest four. A record holds at most 2.4 million numbers, 6 MB of text and 64 rows of each dataset.
 
 use std::collections::BTreeMap;
 

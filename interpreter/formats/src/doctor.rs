@@ -2,6 +2,9 @@
 //!
 //! A faulty kernel may crash or hang its process. So before each part of a check, the process reports a *provisional*
 //! finding, which stands if nothing follows it.
+//!
+//! `rlhf doctor --json` prints one object. It has the version as `rlhf`, the `device`, the [`System`] as `system`, a
+//! list of [`Finding`]s as `checks`, and the `fallbacks`.
 
 use std::collections::BTreeMap;
 

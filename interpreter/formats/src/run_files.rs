@@ -1,4 +1,11 @@
 //! The names of the files and folders in a run directory.
+//!
+//! A run directory has some further files, whose names are defined where they are written. `out-of-memory.json` has the
+//! last plan that ran out of GPU memory, so that later launches use less. `first-row.json` has the first row for the
+//! report, and `prompting.json` says how each trained model is prompted. `earlier-1/` holds an attempt that
+//! `--continue` could not resume. In a job of `rlhf launch`, `ranks/failures-*/` records what was at fault in each
+//! failed attempt, and `ranks/requeue-*/` counts SLURM's requeues. A saved model's `.rlhf-files.json` lists the files
+//! that the run wrote there. `forecast-inputs.json`, `.lock`, `.owner` and `.imports` are internal too.
 
 /// The folder in a run directory with the models that were evaluated best.
 pub const BEST: &str = "checkpoint-best";

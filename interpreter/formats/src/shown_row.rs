@@ -1,4 +1,15 @@
 //! A row as the model reads it, for `check --show-rows` and the report.
+//!
+//! After its diagnostics, `check --show-rows N --format json` prints two kinds of object, which differ in the field
+//! `event`. A `row` event is a [`ShownRow`], and there is one for each row and each `answer` or `generate` call of the
+//! step. Its ids are left out if they contain a secret. It lacks what is added only at run time, such as the tools of
+//! an environment.
+//!
+//! A `data` event describes one dataset. It has the `name`, and whether the dataset is `trained` on. `rows` counts the
+//! rows that were read, `rows_used` those that pass `where`, and `rows_held_out` the further rows of the file that are
+//! held out. `complete` says whether all rows were read. `form` is their format, and `other_form` a hint about another
+//! format that would fit. `columns` are read and `ignored` are not, although rewards can still receive those in
+//! `for_rewards`. `ignored_parts` describes the parts of cells that are left out.
 
 use rlhf_graph::display::number::count;
 use serde::{Deserialize, Serialize};

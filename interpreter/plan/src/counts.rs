@@ -1,4 +1,8 @@
 //! Counts of a rank's work and traffic. Ranks measure them, and the planner forecasts them.
+//!
+//! A run with several ranks writes a [`RankCounts`] to `ranks/N.counts.json` for each rank when it ends. In a ring of n
+//! ranks, an all-gather or a reduce-scatter sends (n − 1) / n of a tensor, and an all-reduce twice as much.
+//! `batches_in_flight` divided by `decode_steps` is the mean number of micro-batches in the pipeline.
 
 use std::ops::{AddAssign, Sub};
 

@@ -2,6 +2,11 @@
 //!
 //! A launcher starts `rlhf run` several times for one run. Each of those processes is a *task*, as in SLURM, and starts
 //! one or more ranks.
+//!
+//! The number of nodes comes from the first of `RLHF_MACHINES`, `GROUP_WORLD_SIZE`, `OMPI_MCA_orte_num_nodes` and
+//! `SLURM_STEP_NUM_NODES` that is set. Without `MASTER_ADDR`, the rendezvous is at the first node of SLURM's list. A
+//! `TORCHELASTIC_MAX_RESTARTS` above 0 acts like `RLHF_RELAUNCH=all`, under which a run does not wait for an
+//! unreachable machine, but it leaves the exit code at 1.
 
 use super::hosts;
 use crate::{Error, Result};

@@ -1,6 +1,12 @@
 //! The forecast of a plan: its timeline and peak memory, for people and tools.
 //!
 //! Every view of a plan, from the terminal to the page, is drawn from it.
+//!
+//! A run stores its [`Forecast`] as `forecast.json`. `rlhf plan --json` adds four fields to it. `runners_up` lists the
+//! plans that lost. `left` is an upper bound on the fraction of an iteration that another of the searched layouts could
+//! save; it is at least 0.01, or null without a search. `counts` has the expected counts of each call and rank, which
+//! match those of the run in `--like` unless minibatches are shuffled or a loss omits rows. `diagnostics` is the only
+//! field if planning fails.
 
 use std::cmp::Ordering::Equal;
 

@@ -1,4 +1,6 @@
 //! The signs of health of the step's `generate` calls: entropy, truncated responses, and groups of equal rewards.
+//!
+//! The entropy is left out for greedy sampling, and if the log-probabilities would need a forward pass of their own.
 
 use rlhf_comm::Combine;
 use rlhf_graph::{NodeKind, Sampling, Scope};

@@ -2,6 +2,10 @@
 //!
 //! Both are found by their form, so a user's own formula has them too. A *probe* is such a place in the loss. Its
 //! quantities are summed over the elements that reach the loss: the path to the root keeps its conditions and selections.
+//!
+//! A token with a weight of 0 does not count, except in PPO's surrogate, where it counts as not clipped. The explained
+//! variance uses the predictions of each update's own forward pass, so with several updates per batch it differs from
+//! that of the rollout's values.
 
 use std::collections::{BTreeSet, HashMap};
 
