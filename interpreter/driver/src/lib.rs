@@ -11,6 +11,11 @@
 //! ranks are child processes. Environment variables count as they do for the command line.
 //!
 //! The items at the root are the stable interface. The hidden modules serve `rlhf` itself and may change in any release.
+//!
+//! [`start`] executes the program's reward code. [`check()`] and [`plan()`] execute only shipped rewards and those that
+//! a param names, unless the option `trust` is set. Errors in the program are returned by [`start`], and later ones by
+//! [`Run::wait`]. Other threads can stop a run through [`Run::stop_handle`]. A diagnostic's `code` can be compared with
+//! a [`Code`], and its `known_code()` returns one for a `match`.
 
 mod caller_terms;
 mod check;

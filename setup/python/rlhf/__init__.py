@@ -3,6 +3,10 @@
 A program is a path, the name of a shipped algorithm, or source text. Further keywords set its params, or replace its data
 by rows and its rewards by functions. So does `params`, which also takes names that are keywords of the function, or the
 path of a TOML file, or a list of such paths. `options` takes any flag of the command, as in `{"no_save": True}`.
+
+Keywords override the values in params files. A list sets a param of type `text[]`, and reaches a param of type `text`
+as JSON. The elements of a flag's list are joined with commas, except that `stop` and `template_option` are repeated.
+`task=` also takes the source text of a task. A DataFrame's index is dropped. `python -m rlhf` runs the command itself.
 """
 
 import json

@@ -33,7 +33,11 @@ _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 @final
 class Run:
-    """A run that trains in the background. Iterating yields its events; leaving the loop or a `with` stops it."""
+    """A run that trains in the background. Iterating yields its events; leaving the loop or a `with` stops it.
+
+    `dir` is the run directory; without `out=`, it is `None` until the first training event. `diagnostics` has the
+    warnings and errors so far. A run that is stopped before it has loaded its models ends without saving.
+    """
 
     def __init__(
         self, command: Command, directory: StrPath | None, *, quiet: bool, objects: Objects | None = None

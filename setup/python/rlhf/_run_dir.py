@@ -19,7 +19,11 @@ Row = dict[str, Any]
 
 @dataclass(frozen=True)
 class RunDir:
-    """A run directory. Each property reads its files anew, so it follows a run in progress."""
+    """A run directory. Each property reads its files anew, so it follows a run in progress.
+
+    An incomplete last line is skipped, and of an iteration that was logged twice, the later line is used. If the name
+    of a metric or of a recorded value is taken by another field, it is stored as `metrics/NAME` or `values/NAME`.
+    """
 
     dir: Path
 

@@ -3,6 +3,10 @@
 //! Such a param is called a *setting*. If several of these files declare the same name, the declarations are merged into
 //! one param. A setting is evaluated at its first use. So its default may read a param of another file, and a run records
 //! only the settings that it needs.
+//!
+//! `top_p`, `top_k`, `renormalize` and `stop` are a special case. If a program or a task declares a param with such a
+//! name and also reads it, the name means that param and no longer the setting. Its value then reaches only the
+//! `generate` calls to which it is passed.
 
 use crate::ast::{self, ItemKind};
 use crate::diag::{Code, Diagnostic};
