@@ -1,4 +1,4 @@
-"""Training with TRL's own trainers. Each adjustment here is a row of `docs/reference/trl-options.md`."""
+"""Training with TRL's own trainers. Each adjustment here is a row of `README.md` or of the manual's `trl-options.md`."""
 
 import json
 from pathlib import Path
