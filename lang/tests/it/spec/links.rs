@@ -73,8 +73,8 @@ fn links_resolve_to_files_and_headings() {
 #[test]
 fn link_check_detects_a_missing_file_or_heading() {
     let page = Page::read("docs/README.md".into());
-    assert!(resolves(&page, "language/axes.md#reductions"));
-    assert!(!resolves(&page, "language/axes.md#no-such-heading"));
+    assert!(resolves(&page, "language/values.md#reductions"));
+    assert!(!resolves(&page, "language/values.md#no-such-heading"));
     assert!(!resolves(&page, "language/no-such-page.md"));
 }
 
