@@ -21,10 +21,11 @@ fn assert_none(what: &str, wrong: &[String]) {
     assert!(wrong.is_empty(), "{what}:\n\n{}", wrong.join("\n\n"));
 }
 
-/// The pages of the manual, the page that explains their notation, and a page of examples that are only tests.
+/// The pages of the manual, the page that explains their notation, and the pages of examples that are only tests.
 fn pages_with_examples() -> Vec<Page> {
     let mut examples = pages();
     examples.push(Page::read("WRITING.md".into()));
     examples.push(Page::read("lang/tests/it/spec/examples.md".into()));
+    examples.push(Page::read("lang/tests/it/spec/language_examples.md".into()));
     examples
 }
