@@ -468,8 +468,8 @@ pub struct Profile {
     /// CPUs]
     #[arg(long, value_name = "N", value_parser = ranks)]
     pub ranks: Option<usize>,
-    /// CPU threads per rank; on CPUs, give the same `--ranks` and `--threads` as for training [default: the machine's cores,
-    /// divided among its ranks]
+    /// CPU threads per rank; on CPUs, give the same `--ranks` and `--threads` as for training [default: the machine's
+    /// cores, divided among its ranks]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
     /// Write the profile to this file, such as cluster.json for `--on`, instead of the cache directory, where the planner looks for it

@@ -1,4 +1,5 @@
-//! Checks that the manual describes every field of a run's metrics, samples and manifest, and every name of the Python package.
+//! Checks that the manual describes every field of a run's metrics, samples and manifest, and every name of the
+//! Python package.
 
 use rlhf_plan::job::{FAILED, MetricsLine, Report};
 use rlhf_workers::reward::UNSCORED;

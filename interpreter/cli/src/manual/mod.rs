@@ -1,4 +1,5 @@
-//! Tests that compare the manual's reference pages with the sources: environment variables, and the fields of a run's files.
+//! Tests that compare the manual's reference pages with the sources: environment variables, and the fields of a
+//! run's files.
 
 mod fields;
 mod variables;

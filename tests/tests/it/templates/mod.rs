@@ -26,7 +26,8 @@ fn own_templates() -> PathBuf {
     root().join("interpreter/text/tests/fixtures/templates")
 }
 
-/// A template's cells in the README's table: SFT and rollouts, without tools and with them. Silent differences go to `differences`.
+/// A template's cells in the README's table: SFT and rollouts, without tools and with them. Silent differences go
+/// to `differences`.
 fn verdicts(template: &Template, differences: &mut Vec<String>) -> [String; 4] {
     let mut verdict = |compare: fn(&Tokenizer, &Case) -> Outcome, has_tools| {
         let mut codes = BTreeSet::new();
