@@ -5,6 +5,7 @@
 mod copies;
 pub mod counts;
 pub mod coupling;
+pub mod equal_rewards;
 pub mod estimate;
 pub mod flops;
 pub mod inheritance;

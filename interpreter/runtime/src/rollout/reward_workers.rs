@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 
 use rlhf_comm::{Combine, Group};
 use rlhf_graph::{NodeKind, RewardId};
+use rlhf_plan::equal_rewards::first_equals;
 use rlhf_plan::job::Job;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::{ContextField, RewardWorkers};
@@ -22,6 +23,8 @@ use crate::model::vote;
 pub struct StartingRewards {
     threads: Vec<Option<JoinHandle<rlhf_base::Result<RewardWorkers>>>>,
     started: Vec<StartedReward>,
+    /// For each reward, the one whose workers it shares. Only those have threads.
+    first_equals: Vec<RewardId>,
 }
 
 /// A reward as every rank knows it.
@@ -46,13 +49,14 @@ impl StartingRewards {
     /// Starts the workers of every reward whose mesh begins with this rank. Under `--only-rank` any rank of the mesh
     /// starts them, since no peer can tell it the function's signature.
     pub fn new(job: &Job, rank: usize) -> StartingRewards {
+        let first_equals = first_equals(&job.graph);
         let start = |reward| {
-            meshes(job, reward)
+            meshes(job, |called| first_equals[called.0 as usize] == reward)
                 .any(|mesh| mesh.start == rank || (job.only_rank.is_some() && mesh.contains(&rank)))
                 .then(|| start(job, reward, rank))
         };
         let threads = (0..job.graph.rewards.len() as u32).map(RewardId).map(start).collect();
-        StartingRewards { threads, started: vec![] }
+        StartingRewards { threads, started: vec![], first_equals }
     }
 
     /// The rewards, once they have started. Collective.
@@ -75,6 +79,11 @@ impl StartingRewards {
     fn wait(&mut self, job: &Job, world: &dyn Group) -> Result<()> {
         let rank = world.group_rank();
         for (id, thread) in (0..).map(RewardId).zip(self.threads.drain(..)) {
+            let first = self.first_equals[id.0 as usize];
+            if first != id {
+                self.started.push(self.started[first.0 as usize].for_equal(job, id, rank)?);
+                continue;
+            }
             let mut workers = thread.map(join_thread).transpose()?;
 
             // Ranks without workers contribute zeros, so the maximum tells them the signature.
@@ -93,7 +102,8 @@ impl StartingRewards {
             let [callers, asks_tokens, asks_prompts, asks_texts] = [0, 1, 2, 3].map(|at| signature.int64_value(&[at]));
 
             let max_callers = callers.max(1) as usize;
-            let caller_sets = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
+            let caller_sets = meshes(job, |called| self.first_equals[called.0 as usize] == id)
+                .map(|mesh| Callers::new(mesh, max_callers));
             if let Some(count) = caller_sets.filter(|callers| callers.has(rank)).map(|callers| callers.count).max() {
                 let started = match workers.take() {
                     Some(started) => started,
@@ -119,6 +129,17 @@ impl StartedReward {
     pub fn workers(&self) -> Result<&Arc<RewardWorkers>> {
         let workers = self.workers.as_ref();
         workers.ok_or_else(|| Fault::internal("this rank has no workers for the reward"))
+    }
+
+    /// An equal reward of another task, with the workers and the limit of this one.
+    fn for_equal(&self, job: &Job, id: RewardId, rank: usize) -> Result<StartedReward> {
+        let is_called = meshes(job, |called| called == id).any(|mesh| mesh.contains(&rank));
+        let share = |first: &Arc<RewardWorkers>| {
+            let shared =
+                first.for_equal(&job.graph.rewards[id.0 as usize], Path::new(&job.base), &super::python(job))?;
+            shared.with_cache(&answers_folder(job), rank).map(Arc::new)
+        };
+        Ok(StartedReward { workers: self.workers.as_ref().filter(|_| is_called).map(share).transpose()?, ..*self })
     }
 
     /// The ranks that call it on a mesh.
@@ -151,11 +172,12 @@ impl Callers {
     }
 }
 
-/// The ranks of each call of a reward.
-fn meshes(job: &Job, reward: RewardId) -> impl Iterator<Item = Range<usize>> {
-    let calls = job.graph.dag.order().filter(
-        move |id| matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: called, .. } if called == reward),
-    );
+/// The ranks of each call of some rewards.
+fn meshes(job: &Job, is_wanted: impl Fn(RewardId) -> bool) -> impl Iterator<Item = Range<usize>> {
+    let calls =
+        job.graph.dag.order().filter(
+            move |id| matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward, .. } if is_wanted(reward)),
+        );
     calls.filter_map(|id| Some(job.placement.mesh(id)?.ranks()))
 }
 
@@ -163,8 +185,13 @@ fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Resu
     let reward = job.graph.rewards[reward.0 as usize].clone();
     let python = super::python(job);
     let base = PathBuf::from(&job.base);
-    let answers = Path::new(&job.out).join("answers");
+    let answers = answers_folder(job);
     std::thread::spawn(move || RewardWorkers::start(&reward, &base, &python)?.with_cache(&answers, rank))
+}
+
+/// The folder with the cached replies of services.
+fn answers_folder(job: &Job) -> PathBuf {
+    Path::new(&job.out).join("answers")
 }
 
 fn join_thread(thread: JoinHandle<rlhf_base::Result<RewardWorkers>>) -> Result<RewardWorkers> {

@@ -7,6 +7,7 @@
 //! program's other rewards.
 
 pub(crate) mod cache;
+mod call_limit;
 mod columns;
 mod command;
 mod full_gpu;
@@ -24,7 +25,7 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, Once};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use rlhf_base::files::alike;
@@ -47,6 +48,7 @@ use crate::process::{UserCode, command_folder, hidden_variables};
 use crate::service::Service;
 use crate::service::outage::Outage;
 use cache::ReplyCache;
+use call_limit::CallLimit;
 use results::CallResult;
 use substitute::Substitute;
 
@@ -92,6 +94,7 @@ const MAX_LISTED: usize = 12;
 pub struct RewardWorkers {
     reward: Reward,
     source: Source,
+    call_limit: Arc<CallLimit>,
     /// Cached replies of a service.
     cache: ReplyCache,
     outage: Outage,
@@ -108,7 +111,7 @@ pub struct RewardWorkers {
 }
 
 enum Source {
-    Python(Box<python::Workers>),
+    Python(Arc<python::Workers>),
     Command(command::RewardCommand),
     Http(Service),
     Grade(Box<judge::JudgeClient>),
@@ -166,9 +169,29 @@ impl RewardWorkers {
             }
         };
 
-        Ok(RewardWorkers {
+        Ok(RewardWorkers::new(reward, source))
+    }
+
+    /// Prepares a reward that is declared like this one. The two share their limit and their Python processes, and each counts
+    /// its own failures.
+    ///
+    /// An async function gets a process of its own: a process scores one batch at a time, so the tasks would wait in turn.
+    pub fn for_equal(&self, reward: &Reward, base: &Path, python: &Python) -> Result<RewardWorkers> {
+        let reward = Reward { workers: self.reward.workers, ..reward.clone() };
+        let equal = match &self.source {
+            Source::Python(workers) if !workers.is_async() => {
+                RewardWorkers::new(&reward, Source::Python(workers.clone()))
+            }
+            _ => RewardWorkers::start(&reward, base, python)?,
+        };
+        Ok(RewardWorkers { call_limit: self.call_limit.clone(), ..equal })
+    }
+
+    fn new(reward: &Reward, source: Source) -> RewardWorkers {
+        RewardWorkers {
             reward: reward.clone(),
             source,
+            call_limit: Arc::default(),
             cache: ReplyCache::default(),
             outage: outage(reward),
             probe: Mutex::default(),
@@ -178,7 +201,7 @@ impl RewardWorkers {
             has_warned_of_none: AtomicBool::new(false),
             has_warned_of_outranking: AtomicBool::new(false),
             split_warning: Once::new(),
-        })
+        }
     }
 
     /// Caches a service's replies in `folder`, and reuses those from before a resume.
@@ -207,10 +230,11 @@ impl RewardWorkers {
         }
     }
 
-    /// Limits this caller to its part of the workers, as one of `callers` callers.
+    /// Limits this caller to its part of the workers, as one of `callers` callers. It precedes [`RewardWorkers::for_equal`].
     pub fn shared_by(mut self, callers: usize) -> RewardWorkers {
         if let Source::Python(workers) = &mut self.source
             && let Some(total) = workers.concurrency()
+            && let Some(workers) = Arc::get_mut(workers)
         {
             let share = (total / callers).max(1);
             workers.truncate(share);

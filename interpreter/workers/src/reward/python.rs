@@ -95,6 +95,11 @@ impl Workers {
         self.style != CallStyle::Batch
     }
 
+    /// Whether the function is a coroutine, whose calls run concurrently in one process.
+    pub(super) fn is_async(&self) -> bool {
+        self.style == CallStyle::Concurrent
+    }
+
     /// The calls that may run at a time in the whole run, if that is limited.
     pub(super) fn concurrency(&self) -> Option<usize> {
         match self.style {

@@ -288,6 +288,16 @@ impl RewardWorkers {
     ) -> Result<Vec<CallResults>> {
         let reward = &self.reward;
         let calls = &*without_thoughts(reward, calls);
+
+        let _running = match &self.source {
+            // The number of processes is the limit.
+            Source::Python(workers) if !workers.is_async() => None,
+            Source::Python(workers) => reward.workers.or(workers.concurrency()).map(|most| (calls.len(), most)),
+            Source::Command(_) => Some((calls.len(), reward.workers.unwrap_or(1))),
+            Source::Http(_) if !self.calls_singly() => Some((1, http::concurrent_requests(reward))),
+            Source::Http(_) | Source::Grade(_) => Some((calls.len(), http::concurrent_requests(reward))),
+        }
+        .map(|(calls, most)| self.call_limit.admit(calls, most));
         Ok(match &self.source {
             Source::Python(workers) => workers.score(reward, calls, context)?,
             Source::Command(program) => program.score(reward, calls, context.seed),
