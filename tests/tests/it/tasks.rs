@@ -60,6 +60,16 @@ fn mixtures_keep_the_parts_of_each_task_on_any_ranks() {
 }
 
 #[test]
+fn mixtures_sample_all_tasks_together() {
+    assert_script_passes("tests/tasks/together.py", "Sampling");
+}
+
+#[test]
+fn mixtures_share_equal_rewards_and_environments() {
+    assert_script_passes("tests/tasks/together.py", "Sharing");
+}
+
+#[test]
 fn mixtures_report_each_task() {
     assert_script_passes("tests/tasks/mixtures.py", "Summaries");
 }

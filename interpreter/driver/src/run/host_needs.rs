@@ -10,6 +10,7 @@ use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::display::number;
 use rlhf_lang::graph::{AxisId, Graph, NodeKind, RolloutId, Schedule};
 use rlhf_lang::source::Span;
+use rlhf_plan::equal_rewards::first_equals;
 use rlhf_plan::estimate::memory::DECODING_ROWS;
 use rlhf_plan::placement::Placement;
 
@@ -53,6 +54,7 @@ impl HostNeeds {
             Schedule::Epochs(_) => f64::INFINITY,
         };
 
+        let first_equals = first_equals(graph);
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             // The responses that are stored in a pool.
@@ -94,7 +96,7 @@ impl HostNeeds {
                     .min(env.workers.or(rows).map_or(DECODING_ROWS as f64, |rows| rows as f64));
                 let agents_per_episode = if env.options.agent.is_some() { 1.0 } else { 0.0 };
                 let live_episodes = (running + lookahead / 2.0).min(batch + lookahead / 2.0);
-                let env_needs = needs.environments.entry(with.env.0).or_default();
+                let env_needs = needs.environments.entry(first_equals[with.env.0 as usize].0).or_default();
                 env_needs.bytes = env_needs.bytes.max(
                     local_replicas
                         * (SUPERVISOR_BYTES + live_episodes * (WORKER_BYTES + agents_per_episode * AGENT_BYTES)),

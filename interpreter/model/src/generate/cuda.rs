@@ -73,7 +73,7 @@ impl<'a> CudaBackend<'a> {
         };
 
         let positions = match turns {
-            Turns::One => request.longest_prompt() + request.sampling.max_tokens,
+            Turns::One => (request.longest_prompt() + request.sampling.max_tokens).min(model.config.positions),
             Turns::Several => model.config.positions,
         };
         let layout = CacheLayout::new(model, page);

@@ -179,8 +179,10 @@ pub struct Slice<'a> {
     pub given: usize,
     /// The length at which the response pauses. It is skipped if the prefix is that long.
     pub end: usize,
-    /// Replaces [`SampleKey::iteration`], since one call continues batches of several iterations.
-    pub iteration: u64,
+    /// Replaces the request's key, since one call continues batches of several iterations or evaluations.
+    pub key: SampleKey,
+    /// The response's own stop strings and limits of tokens. The temperature and the filters are those of the request.
+    pub sampling: &'a Sampling,
 }
 
 impl Slice<'_> {
@@ -235,8 +237,19 @@ impl<'a> GenerationRequest<'a> {
             prefix: &[],
             given: 0,
             end: self.sampling.max_tokens,
-            iteration: self.key.iteration,
+            key: self.key,
+            sampling: self.sampling,
         })
+    }
+
+    /// The observation with which a response of a single turn begins.
+    pub fn beginning(&self, response: usize) -> Observation {
+        let Slice { prefix, given, .. } = self.slice(response);
+        Observation::Resumed {
+            prompt: self.prompts[response / self.group].to_vec(),
+            context: prefix.to_vec(),
+            turn: given,
+        }
     }
 
     /// The slices that have tokens to sample.
@@ -279,7 +292,8 @@ impl<'a> GenerationRequest<'a> {
     }
 
     fn stream(&self, response: usize) -> Stream {
-        Stream::new(self.key.seed, self.key.call, self.slice(response).iteration)
+        let SampleKey { seed, call, iteration } = self.slice(response).key;
+        Stream::new(seed, call, iteration)
     }
 }
 
@@ -429,7 +443,6 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
     }
 
     let temperature = sampling.temperature;
-    let max_tokens = sampling.max_tokens;
     if !(temperature >= 0.0 && temperature.is_finite()) {
         return Err(Fault::new(format!("temperature {temperature} is outside `0..`")));
     }
@@ -440,7 +453,7 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
         return Err(Fault::new("top_k 0 leaves no token").help("top_k is at least 1"));
     }
 
-    for (prompt, row) in prompts.iter().zip(rows.iter().map(|r| data_row(*r))) {
+    for (index, (prompt, row)) in prompts.iter().zip(rows.iter().map(|r| data_row(*r))).enumerate() {
         if prompt.is_empty() {
             return Err(Fault::new(format!("the prompt of row {row} is empty"))
                 .help("a prompt has at least one token; a template or a beginning-of-sequence token gives one"));
@@ -454,6 +467,7 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
         }
 
         let positions = model.config.positions;
+        let max_tokens = request.slice(index * request.group).sampling.max_tokens;
         if prompt.len() + max_tokens > positions {
             return Err(Fault::new(format!(
                 "the prompt of row {row} has {} tokens and its response up to {max_tokens}: more than the model's {positions} positions",

@@ -27,7 +27,9 @@ use super::block_manager::{BlockManager, Candidate};
 use super::environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
 use super::routing_log::RoutingLog;
 use super::sampling::{DrawResult, receive_draws, send_draws};
-use super::{CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row};
+use super::{
+    CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, Sampling, Slice, TokenizerInfo, data_row,
+};
 use crate::Model;
 use crate::executors::PrefillChunk;
 use crate::fault::{Code, Fault, Result};
@@ -550,7 +552,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 let drawn = sequence.tokens.len();
                 step.draws.push(self.call.draw_request(step.tokens.len() - 1, response, drawn));
                 // All repetitions ban the same tokens, so they must stop at `min_tokens`, where EOS becomes allowed.
-                let until_min_tokens = request.sampling.min_tokens.checked_sub(drawn).filter(|n| *n > 0);
+                let until_min_tokens =
+                    request.slice(response).sampling.min_tokens.checked_sub(drawn).filter(|n| *n > 0);
                 step.repeats = step.repeats.min(left).min(until_min_tokens.unwrap_or(left));
                 drawing.extend(self.ready.take(&response));
             }
@@ -625,8 +628,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn fake_draw(&self, response: usize) -> Draw {
         let request = self.call.request;
         let sequence = &self.sequences[response];
-        let min_tokens = request.sampling.min_tokens;
-        let max_tokens = request.sampling.max_tokens;
+        let Sampling { min_tokens, max_tokens, .. } = *request.slice(response).sampling;
         let spread =
             max_tokens.saturating_sub(min_tokens) as f64 * request.stream(response).uniform(response as u64, 0, 0);
         let ends = sequence.tokens.len() - sequence.turn_start >= min_tokens + spread as usize;
@@ -678,8 +680,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             self.progress.tokens += 1;
 
             let tokenizer = self.call.tokenizer;
-            let sampling = self.call.request.sampling;
-            let given = self.call.request.slice(response).given;
+            let Slice { sampling, given, .. } = self.call.request.slice(response);
             sequence.finished =
                 tokenizer.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn_start, given);
             let is_last = sequence.finished || self.left_in_turn(response) == 0;
@@ -712,7 +713,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Tokens that a response may still sample in this turn.
     fn left_in_turn(&self, response: usize) -> usize {
         let ResponseState { tokens, turn_start, limits, .. } = &self.sequences[response];
-        let allowed = self.call.request.sampling.max_tokens - tokens.len();
+        let allowed = self.call.request.slice(response).sampling.max_tokens - tokens.len();
         allowed.min(self.free_positions(response)).min(limits.left(tokens.len() - turn_start))
     }
 
@@ -817,7 +818,7 @@ impl<'a> GenerationContext<'a> {
     /// The draw at a position of a response, whose logits are in `logits_row`.
     fn draw_request(&self, logits_row: usize, response: usize, position: usize) -> DrawRequest<'a> {
         let (row, sample) = self.request.key_of(response);
-        let sampling = self.request.sampling;
+        let sampling = self.request.slice(response).sampling;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
             logits_row,

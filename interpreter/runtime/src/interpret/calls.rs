@@ -102,7 +102,9 @@ impl Rank<'_> {
                 Ok(())
             }
             NodeKind::Generate { .. } => {
-                self.generator.generate(id, copies, self.comm.messages(), &self.rewards, frame)
+                let later =
+                    if self.generator.has_sampled(id) { vec![] } else { self.joint_evaluations(id, frame.iteration)? };
+                self.generator.generate(id, &later, &mut self.copies, self.comm.messages(), &self.rewards, frame)
             }
             NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
             NodeKind::Select { .. } => rollout::select(setup, node, &self.schedule.position().pools, frame),

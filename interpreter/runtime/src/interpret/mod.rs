@@ -10,6 +10,7 @@ mod evaluated_rows;
 mod gpu_usage;
 mod inspection;
 mod iteration_end;
+mod joint_evaluations;
 mod ledger;
 mod lookahead;
 mod moved_rows;

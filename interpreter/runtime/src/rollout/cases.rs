@@ -1,55 +1,41 @@
-//! The cases of a `generate` call: which one each prompt has, and the passes that sample them.
-//!
-//! The cases of single turns that differ only in their limits are sampled together. Each other case has a pass of its own.
+//! The cases of a `generate` call: the ways to sample, and which one each prompt has.
 
-use rlhf_graph::{NodeKind, Sampling, With};
+use rlhf_graph::{NodeKind, With};
 
 use super::prompts::RolloutCall;
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
+use crate::generate::Sampling;
 
-/// One call of the sampler, for the prompts of some cases.
-pub struct SamplingPass<'a> {
-    /// The indices of its cases. A call without cases has the one case 0.
-    pub cases: Vec<usize>,
-    pub sampling: &'a Sampling,
+/// One way to sample.
+pub struct SamplingCase<'a> {
+    pub sampling: Sampling,
     pub with: Option<&'a With>,
-    /// The largest limit among its cases.
-    pub max_tokens: usize,
 }
 
 impl<'a> RolloutCall<'a> {
-    /// The passes of the call. They are the same on all ranks, whichever prompts those have.
-    pub fn passes(self) -> Result<Vec<SamplingPass<'a>>> {
+    /// The cases of the call, at least one.
+    pub fn cases(self) -> Result<Vec<SamplingCase<'a>>> {
         let NodeKind::Generate { sampling, with, cases, .. } = &self.node.kind else {
             return Err(Fault::internal("expected a `Generate` node"));
         };
-        if cases.is_empty() {
-            return Ok(vec![SamplingPass {
-                cases: vec![0],
-                sampling,
-                with: with.as_ref(),
-                max_tokens: self.max_tokens,
-            }]);
-        }
-
-        let mut passes: Vec<SamplingPass> = vec![];
-        for (index, case) in cases.iter().enumerate() {
-            let is_alike = |pass: &&mut SamplingPass| pass.with.is_none() && *pass.sampling == case.sampling;
-            match passes.iter_mut().find(is_alike).filter(|_| case.with.is_none()) {
-                Some(pass) => {
-                    pass.cases.push(index);
-                    pass.max_tokens = pass.max_tokens.max(case.max_tokens);
-                }
-                None => passes.push(SamplingPass {
-                    cases: vec![index],
-                    sampling: &case.sampling,
-                    with: case.with.as_ref(),
-                    max_tokens: case.max_tokens,
-                }),
-            }
-        }
-        Ok(passes)
+        let case = |sampling: &rlhf_graph::Sampling, with: &'a Option<With>, max_tokens| SamplingCase {
+            sampling: Sampling {
+                temperature: sampling.temperature,
+                top_p: sampling.top_p,
+                min_p: sampling.min_p,
+                top_k: sampling.top_k,
+                min_tokens: sampling.min_tokens,
+                max_tokens,
+                stop: sampling.stop.clone(),
+                ignore_eos: false,
+            },
+            with: with.as_ref(),
+        };
+        Ok(match &cases[..] {
+            [] => vec![case(sampling, with, self.max_tokens)],
+            cases => cases.iter().map(|own| case(&own.sampling, &own.with, own.max_tokens)).collect(),
+        })
     }
 
     /// The index of each prompt's case.

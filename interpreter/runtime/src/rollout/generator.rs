@@ -10,7 +10,6 @@ use rlhf_plan::job::Event;
 use rlhf_plan::kv_cache::CacheBudget;
 use tch::Tensor;
 
-use super::cases::SamplingPass;
 use super::early_rewards::EarlyCalls;
 use super::engines::{Engines, RemoteSampler};
 use super::episode::Environments;
@@ -19,13 +18,12 @@ use super::open_responses::{OpenBatch, OpenBatches, OpenResponses};
 use super::prompts::RolloutCall;
 use super::rewards::Rewards;
 use super::sampler::{LocalSampler, SampleCall, Sampled, Sampler};
-use super::sampling_round::{RoundResponse, SamplingRound, call_key};
+use super::sampling_round::{Pass, RoundResponse, SamplingRound, call_key};
 use crate::events;
 use crate::fault::{Fault, Result, heartbeat};
 use crate::frame::{Frame, Rollout};
 use crate::generate::{
-    self, CacheSize, GenerationProgress, GenerationRequest, KEYS_PER_TOKEN, NewToken, SampleKey, Sampling, Slice,
-    TokenizerInfo,
+    self, CacheSize, GenerationProgress, GenerationRequest, KEYS_PER_TOKEN, NewToken, SampleKey, Slice, TokenizerInfo,
 };
 use crate::model::{RoutingDetail, vote};
 use crate::ranks::{Messages, WeightCopies};
@@ -45,6 +43,8 @@ pub(crate) struct Generator<'a> {
     padding_ids: HashMap<ModelId, Vec<u32>>,
     /// The responses of the calls with `stale`.
     open: BTreeMap<NodeId, OpenResponses>,
+    /// The rollouts of calls that were sampled together with an earlier call, and have not run yet.
+    sampled_early: BTreeMap<NodeId, Rollout>,
 }
 
 impl<'a> Generator<'a> {
@@ -54,7 +54,15 @@ impl<'a> Generator<'a> {
         engines: Engines,
         kv_caches: BTreeMap<u32, CacheBudget>,
     ) -> Self {
-        Generator { setup, environments, engines, kv_caches, padding_ids: HashMap::new(), open: BTreeMap::new() }
+        Generator {
+            setup,
+            environments,
+            engines,
+            kv_caches,
+            padding_ids: HashMap::new(),
+            open: BTreeMap::new(),
+            sampled_early: BTreeMap::new(),
+        }
     }
 
     /// Takes the responses of the resume state after `iteration`.
@@ -72,10 +80,17 @@ impl<'a> Generator<'a> {
         self.open.iter().map(|(id, open)| Ok((*id, open.stored(iteration)?))).collect()
     }
 
-    /// Runs a [`SamplingRound`], and binds the responses to the frame's prompts. Collective over the call's mesh.
+    /// Whether a call's responses were sampled together with those of an earlier call.
+    pub fn has_sampled(&self, id: NodeId) -> bool {
+        self.sampled_early.contains_key(&id)
+    }
+
+    /// Runs a [`SamplingRound`], and binds the responses to the frame's prompts. The `later` calls, which decode with the same
+    /// weights, are sampled with it and only bind their responses when they run. Collective over the call's mesh.
     pub fn generate(
         &mut self,
         id: NodeId,
+        later: &[(NodeId, Frame)],
         copies: &mut WeightCopies,
         messages: &mut Messages,
         rewards: &Rewards,
@@ -83,41 +98,64 @@ impl<'a> Generator<'a> {
     ) -> Result<()> {
         let node = self.setup.graph.dag.node(id);
         let call = RolloutCall::of(self.setup, node)?.within(self.engines.context(id));
+        if let Some(rollout) = self.sampled_early.remove(&id) {
+            return holders::bind(call, rollout, frame);
+        }
 
-        let mut round = self.prepare(id, call, frame)?;
-        let mut inexact = vec![];
-        let mut weight_syncs = vec![];
+        let mut rounds = vec![self.prepare(id, call, frame)?];
+        for (other, frame) in later {
+            let node = self.setup.graph.dag.node(*other);
+            let call = RolloutCall::of(self.setup, node)?;
+            rounds.push(self.prepare(*other, call, frame).map_err(|fault| fault.at(node.span))?);
+        }
+        let mut passes: Vec<Pass> = vec![];
+        for pass in rounds.iter().flat_map(SamplingRound::passes) {
+            if !passes.contains(&pass) {
+                passes.push(pass);
+            }
+        }
 
         // Only single turns that these ranks sample are streamed.
-        let passes = call.passes()?;
         let is_streamed = matches!(node.kind, NodeKind::Generate { engine: None, .. })
-            && passes.iter().any(|pass| pass.with.is_none());
-        let early_rewards = if is_streamed { rewards.early_calls(call, &round.batches[0], frame)? } else { vec![] };
+            && rounds.iter().all(|round| round.call.node.kind.environments().is_empty());
+        let early_rewards = if is_streamed { rewards.early_calls(call, &rounds[0].batches[0], frame)? } else { vec![] };
 
+        let mut inexact = vec![];
+        let mut weight_syncs = vec![];
         let models = Vec::from_iter([call.model].into_iter().chain(node.kind.other_models()));
         for pass in &passes {
-            let others = round.set_aside_others(pass);
+            let others = Vec::from_iter(rounds.iter_mut().map(|round| round.set_aside_others(pass)));
             // A pass is repeated while episodes wait for another role's model, or are restarted.
             for model in models.iter().cycle() {
-                round.model = *model;
-                let streamed = if pass.with.is_none() { &early_rewards[..] } else { &[] };
-                let mut sampled = self.sample((&round, pass), copies, messages, streamed, frame)?;
+                rounds.iter_mut().for_each(|round| round.model = *model);
+                let mut sampled = self.sample(&rounds, copies, messages, &early_rewards, frame)?;
                 weight_syncs.extend(sampled.weight_sync.take());
                 // With an engine, only one rank has the responses. All ranks get their indices, since all take part in rescoring.
-                let position = |index: &usize| round.responses.get(*index).map_or(*index, |response| response.position);
+                let position =
+                    |index: &usize| rounds[0].responses.get(*index).map_or(*index, |response| response.position);
                 inexact.extend(sampled.inexact.iter().map(position));
-                round.extend(sampled);
 
                 let mesh = &*copies.model(id)?.groups.all;
-                if pass.with.is_none()
-                    || !(round.awaits_other_model(mesh)? || round.restart_lost(frame.iteration, mesh)?)
-                {
+                let mut is_repeated = false;
+                for round in &mut rounds {
+                    round.extend(sampled.take_first(round.responses.len()));
+                    if round.cases_in_pass().any(|case| case.with.is_some()) {
+                        is_repeated |= round.awaits_other_model(mesh)? || round.restart_lost(frame.iteration, mesh)?;
+                    }
+                }
+                if !is_repeated {
                     break;
                 }
             }
-            round.put_back(others);
+            rounds.iter_mut().zip(others).for_each(|(round, others)| round.put_back(others));
         }
-        let rollout = self.finish(round, &inexact, copies, frame.iteration)?;
+
+        let rollout = self.finish(rounds.remove(0), &inexact, copies, frame.iteration)?;
+        for round in rounds {
+            let other = round.id;
+            let rollout = self.finish(round, &[], copies, frame.iteration)?;
+            self.sampled_early.insert(other, rollout);
+        }
 
         frame.streamed_rewards.extend(early_rewards.into_iter().map(|calls| (calls.node, calls.stream)));
         for cost in weight_syncs {
@@ -134,24 +172,28 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Samples the tokens of one pass, on these ranks or through servers, with its environment if it has one.
+    /// Samples the tokens of the rounds' current pass, on these ranks or through servers. `early_rewards` are those of the first round.
     fn sample(
         &mut self,
-        (round, pass): (&SamplingRound, &SamplingPass),
+        rounds: &[SamplingRound],
         copies: &mut WeightCopies,
         messages: &mut Messages,
         early_rewards: &[EarlyCalls],
         frame: &Frame,
     ) -> Result<Sampled> {
-        let SamplingRound { id, call, model, .. } = *round;
+        let first = &rounds[0];
+        let SamplingRound { id, call, model, .. } = *first;
         let RolloutCall { setup, node, .. } = call;
-        let SamplingPass { sampling, with, max_tokens, .. } = *pass;
-        let NodeKind::Generate { engine, .. } = &node.kind else {
+        let NodeKind::Generate { engine, sampling, .. } = &node.kind else {
             return Err(Fault::internal("expected a `Generate` node"));
         };
 
-        let prompts = round.per_group(|response| response.prompt.clone());
-        let slices = round.slices();
+        let rounds = &Vec::from_iter(rounds.iter().filter(|round| round.cases_in_pass().next().is_some()))[..];
+        let cases = || rounds.iter().flat_map(|round| round.cases_in_pass());
+        let longest = cases().max_by_key(|case| case.sampling.max_tokens);
+        let longest = &longest.ok_or_else(|| Fault::internal("a pass has no case"))?.sampling;
+        let prompts = per_group(rounds, |_, response| response.prompt.clone());
+        let slices = Vec::from_iter(rounds.iter().flat_map(|round| round.slices()));
         let mut sampler: Box<dyn Sampler> = match engine {
             None => Box::new(LocalSampler::new(setup, id, model, copies)?),
             Some(engine) => Box::new(RemoteSampler {
@@ -165,26 +207,23 @@ impl<'a> Generator<'a> {
 
         let request = GenerationRequest {
             prompts: &prompts,
-            rows: &round.per_group(|response| round.batches[response.batch].keys[response.prompt_index]),
-            group: round.group,
-            first_samples: &round.per_group(|response| response.sample),
+            rows: &per_group(rounds, |round, response| round.batches[response.batch].keys[response.prompt_index]),
+            group: rounds[0].group,
+            first_samples: &per_group(rounds, |_, response| response.sample),
             slices: &slices,
-            sampling: &sampler_options(sampling, max_tokens),
+            sampling: longest,
             key: SampleKey {
                 seed: setup.job.seed,
-                call: call_key(node, round.batches[0].key),
+                call: call_key(node, first.batches[0].key),
                 iteration: frame.iteration as u64,
             },
             max_rows: sampler.max_rows(),
-            cache: kv_cache(call, self.kv_caches.get(&id.0), &prompts),
+            cache: kv_cache(rounds, self.kv_caches.get(&id.0), &prompts),
             routing: routing_detail(call, sampling),
         };
-        let episodes = match with {
-            Some(with) => Some(self.environments.episodes(call, with.env, round.episodes(with, &request)?)),
-            None => None,
-        };
+        let episodes = self.environments.episodes(rounds, &request)?;
 
-        for response in round.responses.iter().filter(|response| response.state.has_ended) {
+        for response in first.responses.iter().filter(|response| response.state.has_ended) {
             begin_rewards(early_rewards, response, &response.state.tokens);
         }
 
@@ -200,8 +239,9 @@ impl<'a> Generator<'a> {
             },
             poll: &mut report_progress(node, frame.iteration, slices.iter().map(Slice::budget).sum()),
             on_token: &|new: NewToken| {
-                let response = &round.responses[new.response];
-                if new.is_last || new.tokens.len() == response.max_tokens {
+                if let Some(response) = first.responses.get(new.response)
+                    && new.is_last
+                {
                     begin_rewards(early_rewards, response, new.tokens);
                 }
             },
@@ -271,17 +311,9 @@ fn routing_detail(call: RolloutCall, sampling: &rlhf_graph::Sampling) -> Option<
     (is_trained && call.node.scope == Scope::Step).then_some(RoutingDetail::Checksum)
 }
 
-fn sampler_options(sampling: &rlhf_graph::Sampling, max_tokens: usize) -> Sampling {
-    Sampling {
-        temperature: sampling.temperature,
-        top_p: sampling.top_p,
-        min_p: sampling.min_p,
-        top_k: sampling.top_k,
-        min_tokens: sampling.min_tokens,
-        max_tokens,
-        stop: sampling.stop.clone(),
-        ignore_eos: false,
-    }
+/// A value for each group of responses in some rounds, from its first response.
+fn per_group<T>(rounds: &[&SamplingRound], of: impl Fn(&SamplingRound, &RoundResponse) -> T) -> Vec<T> {
+    rounds.iter().flat_map(|round| round.per_group(|response| of(round, response))).collect()
 }
 
 fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
@@ -318,13 +350,12 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
 }
 
 /// The capacity of a call's KV cache beside the largest prefill pass of these prompts or of their responses.
-fn kv_cache(call: RolloutCall, budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
+fn kv_cache(rounds: &[&SamplingRound], budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
     let longest = prompts.iter().map(|prompt| prompt.len()).max().unwrap_or(0);
-    let batched_tokens = match call.setup.graph.environment(call.rollout) {
-        Some(_) => SIZES.gpu_prefill_tokens,
-        None => generate::prefill_tokens(prompts),
-    };
-    let last_chunk = SIZES.gpu_chunk_tokens + (longest + call.max_tokens) / KEYS_PER_TOKEN;
+    let has_episodes = rounds.iter().any(|round| !round.call.node.kind.environments().is_empty());
+    let batched_tokens = if has_episodes { SIZES.gpu_prefill_tokens } else { generate::prefill_tokens(prompts) };
+    let max_tokens = rounds.iter().map(|round| round.call.max_tokens).max().unwrap_or(0);
+    let last_chunk = SIZES.gpu_chunk_tokens + (longest + max_tokens) / KEYS_PER_TOKEN;
     let largest = batched_tokens.max(longest).max(last_chunk);
     budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
 }

@@ -42,14 +42,35 @@ pub struct Sampled {
     pub generated: Generated,
     /// The likeliest tokens at each new token, if an engine was asked for them.
     pub likeliest: Vec<Candidate>,
-    /// One per response if the call has an environment.
-    pub episodes: Vec<OpenEpisode>,
+    /// The episode of each response that has one; empty if none has.
+    pub episodes: Vec<Option<OpenEpisode>>,
     /// Warnings; those about episodes are on the rank that ran the environment.
     pub warnings: Vec<Fault>,
     /// Responses of the call whose log-probabilities need rescoring, beyond [`rlhf_graph::NodeKind::needs_rescoring`].
     pub inexact: Vec<usize>,
     /// Present if an engine sampled.
     pub weight_sync: Option<WeightSyncCost>,
+}
+
+impl Sampled {
+    /// Takes the first `count` responses, with all that does not belong to single responses.
+    pub fn take_first(&mut self, count: usize) -> Sampled {
+        fn split_off<T>(values: &mut Vec<T>, at: usize) -> Vec<T> {
+            values.split_off(at.min(values.len()))
+        }
+
+        let Generated { responses, logp, routing, finished, complete } = &mut self.generated;
+        let tokens = responses.iter().take(count).map(Vec::len).sum();
+        let generated = Generated {
+            responses: split_off(responses, count),
+            logp: split_off(logp, tokens),
+            routing: split_off(routing, count),
+            finished: split_off(finished, count),
+            complete: *complete,
+        };
+        let rest = Sampled { generated, episodes: split_off(&mut self.episodes, count), ..Sampled::default() };
+        std::mem::replace(self, rest)
+    }
 }
 
 /// Decodes with the call's copy of the weights.
@@ -89,7 +110,7 @@ impl Sampler for LocalSampler<'_> {
             Some(env) => generate::generate_episodes(model, ending, request, env, poll),
         };
         let _payload = counts::sending(Payload::Activations);
-        let mut sampled = with_environment(call.episodes, &model.config, &self.model.groups, sample)?;
+        let mut sampled = with_environment(call.episodes, &model.config, &self.model.groups, self.max_rows, sample)?;
         if generate::capture_failure().is_some() && model.groups.tensor.group_rank() == 0 {
             let warning =
                 Fault::code(Code::KernelReplaced, "a CUDA graph could not be captured, so decoding is slower");

@@ -16,22 +16,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope, With};
+use rlhf_graph::{ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_kernels::philox;
 use rlhf_text::{Message, Tokenizer};
 use rlhf_workers::engine::ABSENT;
 use tch::Tensor;
 
 use super::beginnings::Beginnings;
-use super::cases::SamplingPass;
-use super::episode::{self, EpisodeConfig};
+use super::cases::SamplingCase;
+use super::episode::{self, EpisodeStart};
 use super::holders::Assignment;
 use super::open_responses::{BatchKey, OpenBatch, OpenBatches, OpenResponse};
 use super::prompts::{Prompt, RolloutCall};
 use super::sampler::Sampled;
 use crate::fault::{Result, unwind_if_lost};
 use crate::frame::{Episode, EpisodeEnd, Frame, LazyText, Response, Rollout, TurnOrigin};
-use crate::generate::{GenerationRequest, Slice};
+use crate::generate::{SampleKey, Sampling, Slice};
 use crate::model::{Model, NO_RECORD};
 use crate::train;
 
@@ -48,7 +48,18 @@ pub struct SamplingRound<'a> {
     /// Consecutive responses that share a prompt.
     pub group: usize,
     /// The times that lost episodes have started again.
-    restarts: u32,
+    pub restarts: u32,
+    cases: Vec<SamplingCase<'a>>,
+    /// The indices of the cases that the current pass samples.
+    in_pass: Vec<usize>,
+}
+
+/// The options that all responses of a *pass*, one call of the sampler, have in common. They are the same on all ranks.
+#[derive(PartialEq)]
+pub struct Pass {
+    /// The temperature and the filters.
+    rule: Sampling,
+    group: usize,
 }
 
 /// A batch of a sampling round.
@@ -87,7 +98,7 @@ pub struct RoundResponse {
     /// The given tokens that have no log-probabilities yet.
     unscored: usize,
     /// Whether this round has sampled it.
-    is_sampled: bool,
+    pub is_sampled: bool,
     pub text: LazyText,
 }
 
@@ -167,14 +178,39 @@ impl<'a> SamplingRound<'a> {
         // The sampler takes one group size: the greatest common divisor over the batches.
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
-        Ok(SamplingRound { id, call, model: call.model, batches, responses, group, restarts: 0 })
+        let cases = call.cases()?;
+        Ok(SamplingRound {
+            id,
+            call,
+            model: call.model,
+            batches,
+            responses,
+            group,
+            restarts: 0,
+            cases,
+            in_pass: vec![],
+        })
+    }
+
+    /// The pass of each case.
+    pub fn passes(&self) -> impl Iterator<Item = Pass> {
+        self.cases.iter().map(|case| {
+            let Sampling { temperature, top_p, min_p, top_k, .. } = case.sampling;
+            Pass { rule: Sampling { temperature, top_p, min_p, top_k, ..Sampling::default() }, group: self.group }
+        })
     }
 
     /// Begins a pass: takes out the responses of other passes, and returns them.
-    pub fn set_aside_others(&mut self, pass: &SamplingPass) -> Vec<RoundResponse> {
+    pub fn set_aside_others(&mut self, pass: &Pass) -> Vec<RoundResponse> {
         self.restarts = 0;
+        self.in_pass = self.passes().enumerate().filter(|(_, own)| own == pass).map(|(case, _)| case).collect();
         let case = |response: &RoundResponse| self.batches[response.batch].cases[response.prompt_index];
-        self.responses.extract_if(.., |response| !pass.cases.contains(&case(response))).collect()
+        self.responses.extract_if(.., |response| !self.in_pass.contains(&case(response))).collect()
+    }
+
+    /// The cases of the current pass.
+    pub fn cases_in_pass(&self) -> impl Iterator<Item = &SamplingCase<'a>> {
+        self.in_pass.iter().map(|case| &self.cases[*case])
     }
 
     /// Ends a pass, and puts back the responses that it has set aside.
@@ -188,42 +224,31 @@ impl<'a> SamplingRound<'a> {
         self.responses.iter().step_by(self.group).map(of).collect()
     }
 
-    pub fn slices(&self) -> Vec<Slice<'_>> {
-        let slices = self.responses.iter().map(|response| Slice {
-            prefix: &response.state.tokens,
-            given: response.state.given,
-            end: if response.is_due(self.call, self.model) { response.end } else { response.state.tokens.len() },
-            iteration: self.batches[response.batch].key.0 as u64,
-        });
-        slices.collect()
+    pub fn slices(&self) -> impl Iterator<Item = Slice<'_>> {
+        let call = call_key(self.call.node, self.batches[0].key);
+        self.responses.iter().map(move |response| {
+            let batch = &self.batches[response.batch];
+            Slice {
+                prefix: &response.state.tokens,
+                given: response.state.given,
+                end: if response.is_due(self.call, self.model) { response.end } else { response.state.tokens.len() },
+                key: SampleKey { seed: self.call.setup.job.seed, call, iteration: batch.key.0 as u64 },
+                sampling: &self.cases[batch.cases[response.prompt_index]].sampling,
+            }
+        })
     }
 
-    /// The episodes of the round's responses.
-    pub fn episodes<'s>(&'s self, with: &'s With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
-        let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
-        let starts = starts.collect::<Result<Vec<_>>>()?;
-        // The episodes of the oldest batch are due. But if this replica has sampled everything, and only repeats the
-        // pass because another replica needs it, their failures were counted already.
-        let is_counted = self.responses.iter().all(|response| response.is_sampled);
-
-        Ok(EpisodeConfig {
-            starts: self.per_group(|response| starts[response.batch][response.prompt_index].clone()),
-            group: self.group,
-            open: self.responses.iter().map(|response| response.state.episode.clone().unwrap_or_default()).collect(),
-            slices: request.slices,
-            sampling: request.sampling,
-            due: self.responses.partition_point(|response| response.batch == 0 && !is_counted),
-            restarts: self.restarts,
-            roles: &with.roles,
-            model: self.model,
-            has_waiting: self
-                .responses
-                .iter()
-                .any(|response| !response.is_sampled && !response.is_due(self.call, self.model)),
-            reads_roles: !with.roles.is_empty() || self.call.setup.graph.reads(self.call.rollout, Member::Role),
-            tokenizer: self.call.setup.tokenizer(self.call.model),
-            is_scored: self.call.setup.graph.reads_reward(with.env),
-        })
+    /// The start of each group's episodes; `None` for a group of single turns. Collective over the section.
+    pub fn episode_starts(&self) -> Result<Vec<Option<EpisodeStart>>> {
+        let mut starts = HashMap::new();
+        for (case, with) in self.in_pass.iter().filter_map(|case| Some((*case, self.cases[*case].with?))) {
+            for (batch_index, batch) in self.batches.iter().enumerate() {
+                let of_prompts = episode::starts(self.call, with, batch)?.into_iter().enumerate();
+                let own = of_prompts.filter(|(prompt, _)| batch.cases[*prompt] == case);
+                starts.extend(own.map(|(prompt, start)| ((batch_index, prompt), start)));
+            }
+        }
+        Ok(self.per_group(|response| starts.get(&(response.batch, response.prompt_index)).cloned()))
     }
 
     /// Appends the sampler's tokens to the responses.
@@ -236,7 +261,7 @@ impl<'a> SamplingRound<'a> {
         for (response, (tokens, finished)) in
             self.responses.iter_mut().zip(generated.responses.into_iter().zip(generated.finished))
         {
-            let episode = episodes.next();
+            let episode = episodes.next().flatten();
             let records = routing.next().filter(|records| !records.is_empty());
             if response.state.has_ended && (response.is_sampled || response.state.tokens.is_empty()) {
                 // An episode that never began gets its prompt only when its group is whole.
@@ -452,7 +477,7 @@ impl RoundResponse {
     }
 
     /// Whether `model` has yet to sample it in this round.
-    fn is_due(&self, call: RolloutCall, model: ModelId) -> bool {
+    pub fn is_due(&self, call: RolloutCall, model: ModelId) -> bool {
         !self.is_sampled && (self.end == self.start || self.next_model(call).is_none_or(|next| next == model))
     }
 

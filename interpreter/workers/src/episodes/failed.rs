@@ -4,6 +4,7 @@
 //! episodes start again. `otherwise:` is the reward that the program declares for a failed episode.
 
 use rlhf_base::Result;
+use rlhf_graph::RewardId;
 use rlhf_graph::diag::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
@@ -80,24 +81,26 @@ impl Environment {
             .ok_or_else(|| Box::new(self.diagnostic(place, failed, help)))
     }
 
-    /// Records a batch of `episodes` episodes with their failures. R406 is a warning the 1st, 2nd, 4th… time, and an error if no
+    /// Records a batch of `episodes` episodes of `env` with their failures. R406 is a warning the 1st, 2nd, 4th… time, and an error if no
     /// episode has ever succeeded, or none in several consecutive batches.
     pub fn check_failures(
         &mut self,
+        env: RewardId,
         failures: &[(String, EpisodeFailure)],
         episodes: usize,
     ) -> Result<Option<Diagnostic>> {
         self.admission.end_batch();
-        self.counts.add(episodes, episodes - failures.len(), failures.len());
+        let counts = self.counts.entry(env).or_default();
+        counts.add(episodes, episodes - failures.len(), failures.len());
         let Some((place, first)) = failures.first() else {
             return Ok(None);
         };
 
         let never_succeeded =
-            if self.has_state && first.cause() != Cause::Unasked { self.counts.without_success() } else { None };
+            if self.has_state && first.cause() != Cause::Unasked { counts.without_success() } else { None };
         let extent = match never_succeeded {
             Some(count) => Some(format!("all {count} episodes so far")),
-            None => self.counts.long_streak().map(|count| format!("all episodes of {count} batches in a row")),
+            None => counts.long_streak().map(|count| format!("all episodes of {count} batches in a row")),
         };
         if let Some(extent) = extent {
             let help = format!("{extent} have failed; the model cannot learn from `otherwise` alone");
@@ -110,7 +113,7 @@ impl Environment {
             _ => "the model was shown the error",
         };
         let help = format!("{} of {episodes} episodes had a failure; {consequence}", failures.len());
-        Ok(self.counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
+        Ok(counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
     }
 
     /// R406 for [`Cause::Installation`].

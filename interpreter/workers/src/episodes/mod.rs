@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{PULSE, advance, is_cancelled, is_stopping};
-use rlhf_graph::Reward;
 use rlhf_graph::diag::{Code, Diagnostic};
+use rlhf_graph::{Reward, RewardId};
 use rlhf_image::{reference, store};
 use rlhf_text::tool_calls::ToolCall;
 use serde::{Deserialize, Serialize};
@@ -120,7 +120,8 @@ pub struct Environment {
     /// Keeps the images of the probe's requests from expiring.
     probe_images: Vec<Arc<store::Image>>,
     outage: Outage,
-    counts: FailureCounts,
+    /// The failures of each declaration that these workers run.
+    counts: BTreeMap<RewardId, FailureCounts>,
     admission: Admission,
     installation: Installation,
 }
@@ -145,7 +146,7 @@ impl Environment {
             probe: None,
             probe_images: vec![],
             outage: outage(declared),
-            counts: FailureCounts::default(),
+            counts: BTreeMap::new(),
             admission: Admission::default(),
             installation: Installation::new(command_folder(declared, base)),
         })

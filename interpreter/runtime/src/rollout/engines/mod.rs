@@ -95,7 +95,7 @@ impl Sampler for RemoteSampler<'_> {
         let mut end = CallEnd::default();
         let call_kind = &self.model.setup.graph.dag.node(self.id).kind;
         if let Some(servers) = servers.get(&self.id) {
-            sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), |environment| {
+            sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), usize::MAX, |environment| {
                 // If no response has anything to sample, skip the weight sync. Otherwise the first prompt serves for
                 // its probes.
                 let Some(prompt) = request.active_slices().next().and(request.prompts.first()) else {

@@ -39,9 +39,9 @@ pub fn report(setup: &Setup, sampled: &Rollout, frame: &mut Frame) -> Result<()>
     let cases = call.cases_of_prompts(frame)?;
     let group = sampled.infos.len() / cases.len().max(1);
     let mut by_environment = BTreeMap::<RewardId, Vec<usize>>::new();
-    for pass in call.passes()? {
-        let Some(with) = pass.with else { continue };
-        let responses = (0..sampled.infos.len()).filter(|response| pass.cases.contains(&cases[response / group]));
+    for (index, case) in call.cases()?.into_iter().enumerate() {
+        let Some(with) = case.with else { continue };
+        let responses = (0..sampled.infos.len()).filter(|response| cases[response / group] == index);
         by_environment.entry(with.env).or_default().extend(responses);
     }
 

@@ -3,7 +3,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::runner::{EpisodeRunner, OpenEpisode};
+use super::players::Players;
+use super::runner::OpenEpisode;
 use crate::fault::{Fault, Result};
 use crate::generate::{EngineLoad, Environment, Observation, Turn};
 use crate::model::ProcessGroups;
@@ -12,15 +13,15 @@ use crate::ranks::{broadcast_json, post_json};
 /// The environment as one rank of a replica sees it.
 pub struct ReplicaEnvironment<'a> {
     /// Present on the replica's first rank.
-    pub runner: Option<EpisodeRunner<'a>>,
+    pub players: Option<Players<'a>>,
     pub groups: &'a ProcessGroups,
     pub max_episodes: Option<usize>,
 }
 
 impl ReplicaEnvironment<'_> {
     /// The episodes, on every rank, and the warnings, on the first.
-    pub fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
-        let (episodes, warnings) = self.runner.take().map(EpisodeRunner::finish).transpose()?.unwrap_or_default();
+    pub fn finish(mut self) -> Result<(Vec<Option<OpenEpisode>>, Vec<Fault>)> {
+        let (episodes, warnings) = self.players.take().map(Players::finish).transpose()?.unwrap_or_default();
         Ok((self.broadcast(episodes)?, warnings))
     }
 
@@ -38,25 +39,25 @@ impl Environment for ReplicaEnvironment<'_> {
     }
 
     fn reset(&mut self, response: usize) {
-        if let Some(runner) = &mut self.runner {
-            runner.reset(response);
+        if let Some(players) = &mut self.players {
+            players.reset(response);
         }
     }
 
     fn step(&mut self, response: usize, turn: Turn) {
-        if let Some(runner) = &mut self.runner {
-            runner.step(response, turn);
+        if let Some(players) = &mut self.players {
+            players.step(response, turn);
         }
     }
 
     fn pause(&mut self, response: usize) {
-        if let Some(runner) = &mut self.runner {
-            runner.pause(response);
+        if let Some(players) = &mut self.players {
+            players.pause(response);
         }
     }
 
     fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
-        let local = self.runner.as_mut().map(|runner| runner.observations(load)).transpose()?;
+        let local = self.players.as_mut().map(|players| players.observations(load)).transpose()?;
 
         // Serializing an image's reference attaches its bytes, so the other ranks receive the images too.
         let with_images = |(response, observation): (usize, Observation)| {
@@ -88,7 +89,7 @@ mod tests {
             (world, groups.expect("groups").expect("a member"))
         };
         let broadcast = |groups: &ProcessGroups, polls: [Vec<u32>; 3]| {
-            let environment = ReplicaEnvironment { runner: None, groups, max_episodes: None };
+            let environment = ReplicaEnvironment { players: None, groups, max_episodes: None };
             polls.map(|values| {
                 environment.broadcast(values.into_iter().map(|n| [n]).collect()).expect("values").concat()
             })

@@ -14,8 +14,8 @@ use rlhf_workers::engine::{Candidate, MAX_BANNED, SampleRequest, SampledResponse
 
 use crate::fault::Result;
 use crate::generate::{
-    EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation, TokenizerInfo, Turn,
-    TurnLimits, check,
+    EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation, SampleKey, Sampling,
+    TokenizerInfo, Turn, TurnLimits, check,
 };
 use crate::model::Model;
 use routing::Router;
@@ -66,6 +66,7 @@ struct RemoteSequence {
     turn: usize,
     /// The number of leading tokens that come from `prefix:`.
     given: usize,
+    sampling: Sampling,
     limits: TurnLimits,
     finished: bool,
     /// Padding ids that the server has sampled, and that were discarded. A padding id is a row of the LM head for which
@@ -117,19 +118,13 @@ impl External<'_> {
                     tokens: slice.prefix.to_vec(),
                     end: slice.end,
                     given: slice.given,
+                    sampling: slice.sampling.clone(),
                     ..RemoteSequence::default()
                 };
                 match &mut environment {
                     _ if slice.budget() == 0 => ended.push(index),
                     Some(environment) => environment.reset(index),
-                    None => observations.push((
-                        index,
-                        Observation::Resumed {
-                            prompt: request.prompts[index / request.group].to_vec(),
-                            context: slice.prefix.to_vec(),
-                            turn: slice.given,
-                        },
-                    )),
+                    None => observations.push((index, request.beginning(index))),
                 }
             }
 
@@ -215,7 +210,7 @@ impl External<'_> {
 
     /// The tokens that a sequence may still sample in its turn.
     fn tokens_left(&self, sequence: &RemoteSequence) -> usize {
-        (self.request.sampling.max_tokens - sequence.tokens.len())
+        (sequence.sampling.max_tokens - sequence.tokens.len())
             .min(self.free_positions(sequence))
             .min(sequence.limits.left(sequence.tokens.len() - sequence.turn))
     }
@@ -223,15 +218,12 @@ impl External<'_> {
     /// Requests the rest of the current turn of response `index`, without waiting for it.
     fn send(&self, index: usize, sequence: &RemoteSequence, answers: &Answers) {
         let request = self.request;
-        let sampling = request.sampling;
-        let key = request.key;
+        let sampling = &sequence.sampling;
         let sampled = sequence.tokens.len();
         let max_tokens = self.tokens_left(sequence).min(sequence.end - sampled);
 
         let (row, sample) = request.key_of(index);
-        let seed = key.seed;
-        let call = key.call;
-        let iteration = request.slice(index).iteration;
+        let SampleKey { seed, call, iteration } = request.slice(index).key;
         let mut seed_key = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
 
         // A ban changes the log-probabilities that servers report, so padding ids are banned only once a response has drawn one.
@@ -302,7 +294,7 @@ impl External<'_> {
             sequence.logp.push(logp);
             sequence.likeliest.extend(likeliest.by_ref().take(self.top_logprobs));
             sequence.finished = self.ending.ends_turn(
-                (self.request.sampling, &sequence.limits),
+                (&sequence.sampling, &sequence.limits),
                 &sequence.tokens,
                 sequence.turn,
                 sequence.given,

@@ -123,7 +123,7 @@ impl EpisodeRunner<'_> {
 
     /// Answers a request with the model's turn.
     pub(super) fn complete(&mut self, index: usize, request: &ChatRequest, Turn { tokens, finished, .. }: Turn) {
-        let is_spent = self.tokens_left(index) == 0;
+        let is_spent = self.tokens_left(index) == 0 || self.is_at_limit(index);
         let episode = &mut self.episodes[index];
         let tokenizer = self.config.tokenizer;
         let context = batch::context(&episode.prompt, &self.sampled[index], &episode.env_tokens);
@@ -152,11 +152,7 @@ impl EpisodeRunner<'_> {
             self.progress[index].truncated.push(episode.rewards.len());
         }
         episode.rewards.push(0.0);
-        if !finished
-            && (is_spent
-                || self.sampled[index].len() == self.config.sampling.max_tokens
-                || context.len() == self.model.positions)
-        {
+        if !finished && (is_spent || context.len() == self.model.positions) {
             episode.end = EpisodeEnd::Tokens;
         }
         if !separates_thought && (!message.text().starts_with(&split.answer) || !split.thought.is_empty()) {
@@ -220,14 +216,13 @@ impl EpisodeRunner<'_> {
         };
 
         let episode = &self.episodes[index];
-        let sampled = &self.sampled[index];
         let tokenizer = self.config.tokenizer;
         let replies = &episode.env_tokens;
         let turns = episode.rewards.len();
         if Some(turns) >= self.env.declared.turns {
             return Err(limit(EpisodeEnd::Turns, "turns"));
         }
-        if sampled.len() >= self.config.sampling.max_tokens {
+        if self.is_at_limit(index) {
             return Err(limit(EpisodeEnd::Tokens, "tokens"));
         }
         if request.calls_tools && self.call_format.is_none() {

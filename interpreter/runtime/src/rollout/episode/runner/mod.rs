@@ -11,11 +11,11 @@ mod agent;
 mod agent_end;
 mod warnings;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{ModelId, Thoughts};
+use rlhf_graph::{ModelId, RewardId, Thoughts};
 use rlhf_image::store;
 use rlhf_image::tokens::{images, text_ids};
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
@@ -31,11 +31,14 @@ use crate::generate::{EngineLoad, Observation, RESIZE, Sampling, Slice, Turn};
 use crate::model::Config;
 
 /// Time that an idle engine waits for an observation. The ranks that share its model get a broadcast this often.
-const IDLE: Duration = Duration::from_millis(250);
+pub const IDLE: Duration = Duration::from_millis(250);
 
 /// The initial state of the episodes of one prompt.
 #[derive(Clone)]
 pub struct EpisodeStart {
+    /// The environment as the prompt's task declares it. Equal declarations have one runner.
+    pub env: RewardId,
+    pub env_name: String,
     pub chat: Conversation,
     pub arguments: Json,
     pub seed: u32,
@@ -80,9 +83,10 @@ pub struct EpisodeConfig<'a> {
     pub group: usize,
     /// Each episode as earlier calls have left it, and its slice.
     pub open: Vec<OpenEpisode>,
-    pub slices: &'a [Slice<'a>],
+    pub slices: Vec<Slice<'a>>,
     /// The number of episodes, from the first, that must end in this call.
     pub due: usize,
+    /// The temperature and the filters.
     pub sampling: &'a Sampling,
     pub tokenizer: &'a Tokenizer,
     /// Whether the program reads the episodes' rewards.
@@ -279,14 +283,17 @@ impl<'a> EpisodeRunner<'a> {
             return Ok((self.episodes.into_iter().zip(self.progress).collect(), vec![]));
         }
 
-        let failures =
-            Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|progress| progress.failure.clone()));
-        let failure_warning = self.env.check_failures(&failures, self.due().count())?;
-        let mut warnings = Vec::from_iter(failure_warning.map(|warning| Fault::from(Box::new(warning))));
-        warnings.extend(self.warning_of_paying_failures());
-        let others = self.env.warnings.drain(..);
-        warnings.extend(others.map(|warning| Fault::from(Box::new(warning))));
-        warnings.extend(self.warnings_of_ends());
+        // Each task is judged by itself, so that the others do not hide its failures.
+        let mut warnings = vec![];
+        for env in BTreeSet::from_iter(self.config.starts.iter().map(|start| start.env)) {
+            let failures =
+                Vec::from_iter(self.due_indices(env).filter_map(|index| self.progress[index].failure.clone()));
+            let failure_warning = self.env.check_failures(env, &failures, self.due(env).count())?;
+            warnings.extend(failure_warning.map(|warning| Fault::from(Box::new(warning))));
+            warnings.extend(self.warning_of_paying_failures(env));
+            warnings.extend(self.env.warnings.drain(..).map(|warning| Fault::from(Box::new(warning))));
+            warnings.extend(self.warnings_of_ends(env));
+        }
 
         let name = &self.env.declared.name;
         let groups = self.episodes.chunks_mut(self.config.group);
@@ -311,9 +318,19 @@ impl<'a> EpisodeRunner<'a> {
         Ok((self.episodes.into_iter().zip(self.progress).collect(), warnings))
     }
 
-    /// The episodes that must end in this call, without those that `where:` has left out.
-    fn due(&self) -> impl Iterator<Item = &Episode> {
-        self.episodes[..self.config.due].iter().filter(|episode| episode.end != EpisodeEnd::Skipped)
+    /// The episodes of one declaration that must end in this call, without those that `where:` has left out.
+    fn due(&self, env: RewardId) -> impl Iterator<Item = &Episode> {
+        self.due_indices(env).map(|index| &self.episodes[index])
+    }
+
+    fn due_indices(&self, env: RewardId) -> impl Iterator<Item = usize> {
+        (0..self.config.due)
+            .filter(move |index| self.start(*index).env == env && self.episodes[*index].end != EpisodeEnd::Skipped)
+    }
+
+    /// Whether an episode has sampled all tokens that its limit allows.
+    fn is_at_limit(&self, index: usize) -> bool {
+        self.sampled[index].len() >= self.config.slices[index].sampling.max_tokens
     }
 
     /// The id by which the workers know an episode.
@@ -359,7 +376,9 @@ impl<'a> EpisodeRunner<'a> {
     }
 
     fn location(&self, index: usize) -> String {
-        let row = self.start(index).row + 1;
+        let EpisodeStart { row, env_name, .. } = self.start(index);
+        let is_shared = *env_name != self.env.declared.name;
+        let row = if is_shared { format!("{} (`{env_name}`)", row + 1) } else { (row + 1).to_string() };
         let response = index % self.config.group + 1;
         match self.episodes[index].rewards.len() {
             0 if self.env.declared.options.agent.is_some() => {
@@ -522,9 +541,9 @@ impl<'a> EpisodeRunner<'a> {
     }
 
     /// R403 if an episode that failed has a higher reward than one that did not.
-    fn warning_of_paying_failures(&self) -> Option<Fault> {
-        let otherwise = self.due().find(|episode| episode.end == EpisodeEnd::Failed)?.reward;
-        let lowest = self.due().map(|episode| episode.reward).fold(otherwise, f64::min);
+    fn warning_of_paying_failures(&self, env: RewardId) -> Option<Fault> {
+        let otherwise = self.due(env).find(|episode| episode.end == EpisodeEnd::Failed)?.reward;
+        let lowest = self.due(env).map(|episode| episode.reward).fold(otherwise, f64::min);
         let name = &self.env.declared.name;
         (lowest < otherwise).then(|| {
             let message =

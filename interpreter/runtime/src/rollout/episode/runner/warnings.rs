@@ -1,5 +1,6 @@
 //! Warnings about the ways in which the episodes of a call have ended.
 
+use rlhf_graph::RewardId;
 use rlhf_graph::diag::Code;
 
 use super::EpisodeRunner;
@@ -7,11 +8,11 @@ use crate::fault::Fault;
 use crate::frame::{Episode, EpisodeEnd};
 
 impl EpisodeRunner<'_> {
-    pub(super) fn warnings_of_ends(&self) -> Vec<Fault> {
+    pub(super) fn warnings_of_ends(&self, env: RewardId) -> Vec<Fault> {
         let name = &self.env.declared.name;
         let is_agent = self.env.declared.options.agent.is_some();
         let mut warnings = vec![];
-        let all_due = |holds: fn(&Episode) -> bool| self.due().next().is_some() && self.due().all(holds);
+        let all_due = |holds: fn(&Episode) -> bool| self.due(env).next().is_some() && self.due(env).all(holds);
 
         if let Some(index) = self.episodes.iter().position(|episode| episode.end == EpisodeEnd::Context) {
             let (subject, help) = if is_agent {
@@ -31,7 +32,7 @@ impl EpisodeRunner<'_> {
         }
 
         let mut trained_roles =
-            self.due().filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
+            self.due(env).filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
         if !self.config.reads_roles
             && self.env.declared.options.roles.is_empty()
             && let Some(first) = trained_roles.next()
@@ -51,7 +52,7 @@ impl EpisodeRunner<'_> {
                 Fault::new(format!("no request of `{name}` was answered, so there is nothing to train on")).help(help),
             );
         } else if self.env.declared.turns > Some(1)
-            && (!is_agent || self.sampled.iter().any(|tokens| tokens.len() == self.config.sampling.max_tokens))
+            && (!is_agent || self.due_indices(env).any(|index| self.is_at_limit(index)))
             && all_due(|episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty())
         {
             let message = format!("no episode with `{name}` had a second turn: each used up its tokens in the first");
