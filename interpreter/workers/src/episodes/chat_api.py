@@ -6,6 +6,7 @@ This is also the core of the other APIs, which translate from and to it.
 import contextlib
 import itertools
 import json
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -19,6 +20,9 @@ from .request_fields import MAX_NAME, REASONING, ignored_fields
 ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
 MAX_DEPTH = 64
 MAX_STOPS = 16
+# Claude Code's system prompt has a line that changes in every request. A proxy may append text to its last field.
+BILLING_HEADER = "x-anthropic-billing-header"
+BILLING_LINE = re.compile(rf"^{BILLING_HEADER}:(?:(?: *\w+=[^;\s]*;)+(?! *\w+=) *|.*)\n?", re.MULTILINE)
 
 
 class ApiError(Exception):
@@ -109,7 +113,6 @@ def read_request(body: Any) -> ChatRequest:
     """Validates the body of a request. The result still has all its messages."""
     messages = field(body, "messages", list)
     tools = field(body, "tools", list, [])
-    require(messages, "messages", "at least one message")
     require(field(body, "n", int, 1) == 1, "n", "1; send a request for each answer")
     require(not body.get("functions"), "functions", "none; use 'tools'")
     require(len(field(body, "model", str)) <= MAX_NAME, "model", f"at most {MAX_NAME} characters")
@@ -137,20 +140,32 @@ def read_request(body: Any) -> ChatRequest:
     }
     closed = None if field(body, "add_generation_prompt", bool, True) else "closed"
     call_names: dict[str, str] = {}
+    sent = [read_message(message, f"messages[{at}]", call_names) for at, message in enumerate(messages)]
+    kept = list(without_billing_lines(sent))
+    require(kept, "messages", "at least one message")
     return {
         "role": body["model"],
         "continues": None,
-        "messages": [read_message(message, f"messages[{at}]", call_names) for at, message in enumerate(messages)],
+        "messages": kept,
         "variables": field(body, "chat_template_kwargs", dict, {})
         | {name: value for name, value in variables.items() if value},
         "calls_tools": bool(tools) and body.get("tool_choice") != "none",
         "max_tokens": limit and min(limit, sys.maxsize),
         "stop": stop,
-        "ignored": ignored_fields(body),
+        "ignored": ignored_fields(body) | ({} if kept == sent else {BILLING_HEADER: None}),
         "prompt_end": "continued" if field(body, "continue_final_message", bool, False) else closed,
         "separates_thought": False,
         "counts_tokens": False,
     }
+
+
+def without_billing_lines(messages: list[Json]) -> Iterator[Json]:
+    """With such a line no request would continue an earlier turn, so vLLM drops it too."""
+    for message in messages:
+        if message["role"] != "system" or not BILLING_LINE.search(message["content"]):
+            yield message
+        elif text := BILLING_LINE.sub("", message["content"]):
+            yield message | {"content": text}
 
 
 def read_stops(stops: list[Any], path: str) -> list[str]:
