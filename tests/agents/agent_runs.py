@@ -232,6 +232,27 @@ def messages_protocol():
     play_protocol(start)
 
 
+def harness():
+    """A title, late system messages and billing lines, through each API, train as a plain conversation does."""
+
+    def play(name, api, arguments="", roles=', roles: ["large"]', **parts):
+        agent = f'"harness.py:run", args: {{ api: "{api}"{arguments} }}{roles}'
+        return start(f"harness-{name}-{api}", agent=agent, model="./strict", **parts)
+
+    expected = outcome(play("plain", "chat", ", is_plain: true"))
+    for api in ("chat", "responses", "messages"):
+        run = play("whole", api).wait(0, "sends system messages where")
+        assert (run.curve("turns"), run.curve("threads")) == ([3, 3], [1, 1]), run.said()
+        assert min(run.curve("policy.grad_norm")) > 0 and outcome(run) == expected, api
+
+        # Of eleven agents, one shows the text model an image, and hides the error.
+        run = play("image", api, ", shows_image: true", **ALONE | {"batch": 11}).wait(0, "gets an image")
+        assert round(run.curve("solver/failed")[0] * 11) == 1, run.said()
+
+        run = play("unnamed", api, roles="").wait(1, 'add `roles: ["large", "small"]`')
+        assert not (run.out / "policy").exists()
+
+
 def verifiers():
     uses_tools(start("rubric", **TOOLS, agent='"rubrics.py:run", args: { name: "tools" }'))
     start("broken", **TOOLS, agent='"rubrics.py:run", args: { name: "broken" }').wait(1, "the environment is broken")
@@ -311,6 +332,7 @@ SCENARIOS = [
     sdk,
     messages,
     messages_protocol,
+    harness,
     verifiers,
     cards,
     learning,
@@ -324,9 +346,13 @@ def write_files():
     for name in ("data", "envs"):
         shutil.copytree(ALGORITHMS / name, name)
     Path("sums.jsonl").write_text("".join(json.dumps(row) + "\n" for row in data_sets({})["sums"]))
-    for name in ("model", "caller", "letters"):
+    for name in ("model", "caller", "letters", "strict"):
         write_checkpoint(FIXTURES / "llama-tied-gqa", Path(name), {})
     add_tool_calls(Path("caller"))
+    # As Qwen3.5's, the template of `strict` allows a system message only at the start.
+    check = "{%- for m in messages[1:] if m.role == 'system' %}{{ raise_exception('It must be first.') }}{%- endfor %}"
+    template = json.loads(Path("strict/tokenizer_config.json").read_text())["chat_template"]
+    Path("strict/chat_template.jinja").write_text(check + template)
     # In `letters` a text determines its tokens: all are single characters or plain added tokens, and only one ends a turn.
     tokenizer = json.loads(Path("letters/tokenizer.json").read_text())
     tokenizer["model"]["vocab"] = {

@@ -68,6 +68,16 @@ def count():
     "Looks."
     return {result}
 """
+PERSISTENT_AGENT = """
+import json, os, urllib.request
+def ask(image):
+    messages = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": image}}]}]
+    body, key = json.dumps({"model": "policy", "messages": messages}).encode(), {"x-api-key": os.environ["OPENAI_API_KEY"]}
+    return urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key)).read()
+def run(images):
+    try: ask(images[0][:-80])
+    except urllib.error.HTTPError as error: return error.code == 400 and b"damaged" in error.read() and bool(ask(images[0]))
+"""
 AGENTS = """
 from openai import OpenAI
 def completions(images):
@@ -416,6 +426,12 @@ class BadInput(Scene):
                 write_rows([*ROWS, {"question": "what?", "images": [name]}])
                 self.assert_refused("D329", "row 5", problem)
         self.assertEqual(requests, [])
+
+    def test_agent_gets_an_error_for_a_damaged_image(self) -> None:
+        Path("user.py").write_text(PERSISTENT_AGENT)
+        items = 'env viewer(images: image[]) = agent("user.py:run", turns: 1, timeout: 100, workers: 4)'
+        write_program(items, "with: viewer(images)", "roll.reward")
+        self.assertEqual(train("--iterations=1")[0]["reward"], 1)
 
     def test_image_markers_must_match_the_images(self):
         write_rows([*ROWS, {"question": "<image><image>", "images": ["0.png"]}])

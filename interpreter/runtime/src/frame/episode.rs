@@ -37,7 +37,8 @@ pub struct Episode {
     /// if it had no turn.
     pub reward: f64,
     pub end: EpisodeEnd,
-    /// Whether a request failed. With functions as tools the model is told, and the episode continues.
+    /// Whether a request failed. With functions as tools the model is told, and the episode continues. An
+    /// agent that has ended after a refused request keeps its own reward.
     pub has_failed: bool,
     /// Of a single [turn](Episode::turn): the environment's text before it.
     #[serde(skip)]
@@ -73,7 +74,7 @@ pub enum EpisodeEnd {
     /// The environment said so, or the model called no tool.
     #[default]
     Done,
-    /// By a limit of the environment's own.
+    /// By a limit of the environment's own, or by a refused request of an agent.
     Truncated,
     /// By `turns:`.
     Turns,

@@ -23,7 +23,7 @@ pub(super) struct RolePosition {
 }
 
 /// Whether an error says that the model would not read a part of a conversation.
-pub fn is_unread(error: &Diagnostic) -> bool {
+pub(super) fn is_unread(error: &Diagnostic) -> bool {
     error.has_code_in(&[Code::UnknownRole, Code::TextNotRead])
 }
 

@@ -44,7 +44,6 @@ use template::{Rendered, Template};
 
 pub use eos::EndToken;
 pub use example::{EncodedExample, Ending, TextOrChatRef};
-pub use guard::is_unread;
 pub use length::MAX_BYTES_PER_TOKEN;
 pub use padding::Padding;
 pub use template::TemplateOptions;

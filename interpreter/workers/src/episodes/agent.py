@@ -12,7 +12,7 @@ from ..process.protocol import Json
 from .adapters import Adapter
 from .agent_process import AgentProcess, rewards
 from .chat_api import ApiError, read_message, write_completion
-from .chat_server import ChatServer, Exchange
+from .chat_server import LIMITS, ChatServer, Exchange
 from .client_variables import client_variables
 from .deliveries import Deliveries
 from .episode_keys import mask_keys
@@ -56,9 +56,13 @@ class AgentAdapter(Adapter):
         reply = self.episode.next_request()
         if "request" in reply:
             self.episode.deliveries.start_waiting()
-        else:
-            reply["warnings"] = self.episode.warnings()
-        return reply
+            return reply
+
+        if rejection := self.episode.server.last_rejection:
+            reply["rejection"] = f"its last request was refused: {rejection}"
+            if "error" in reply:
+                reply["error"]["what"] += f"; {reply['rejection']}"
+        return reply | {"warnings": self.episode.warnings()}
 
     def start_episode(self, request: Reset) -> "AgentEpisode":
         self.close()
@@ -104,10 +108,11 @@ class AgentEpisode:
 
     def warnings(self) -> list[EnvironmentWarning]:
         warnings: list[EnvironmentWarning] = []
-        if rejection := self.server.rejection or self.server.keyless_rejection:
-            sender = "" if self.server.rejection else "or another client of its port "
-            message = f"{sender}sent a request that was refused: {rejection}"
-            advice = "an agent that catches this error is trained on whatever it does then"
+        for code, reason in self.server.rejections.items():
+            # A run shows each message once, so the reason, which may quote the request, is not part of it.
+            sender = "or another client of its port " if code == "invalid_api_key" else ""
+            message = f"{sender}sent a request that was refused as `{code or 'malformed'}`"
+            advice = f"{reason}\nan agent that catches this error is trained on whatever it does then"
             warnings.append({"code": "R410", "message": message, "help": advice})
         if self.late_imports:
             message = "imports large packages in every episode, which takes time, and memory beyond the forecast"
@@ -136,12 +141,14 @@ class AgentEpisode:
             self.thoughts.append(thought_hashes(messages))
             self.roles.append(exchange.chat["role"])
             self.refusals.clear()
+            self.server.last_rejection = ""
             self.counts = 0
             self.deliveries.send(exchange, completion)
         self.pending = None
 
     def refuse(self, exchange: Exchange, error: ApiError) -> None:
         self.refusals.append(error)
+        self.server.record(error, exchange.api)
         if exchange.client_state() == "open":
             exchange.refuse(error)
             exchange.close()
@@ -168,7 +175,6 @@ class AgentEpisode:
                 self.refuse(exchange, self.refusals[-1])
             elif exchange.chat["counts_tokens"] and self.counts >= MAX_COUNTS:
                 message = f"The episode has counted tokens {MAX_COUNTS} times without a turn."
-                self.server.rejection = self.server.rejection or message
                 self.refuse(exchange, ApiError(message, "messages", "invalid_prompt"))
             else:
                 self.pending = exchange
@@ -204,7 +210,7 @@ class AgentEpisode:
     def outcome(self, code: int, line: str, errors: str) -> Reply:
         """The end of an episode, from the agent's exit code, its last line of output, and its stderr."""
         raised = json.loads(line) if code == 1 and line.endswith("}") and not self.target["command"] else None
-        has_met_limit = self.refusals and self.refusals[-1].code != "invalid_prompt"
+        has_met_limit = self.refusals and self.refusals[-1].code in LIMITS
         # Some frameworks raise an error of their own, with the server's message.
         quotes_limit = has_met_limit and raised and self.refusals[-1].message in raised["what"]
         gave_up = raised["is_refusal"] if raised else code > 0 and code != os.EX_TEMPFAIL

@@ -58,6 +58,6 @@ pub enum Refusal {
     /// The episode has used up its turns or its tokens.
     EpisodeLimit,
     ContextLengthExceeded,
-    /// The chat template cannot render the request.
+    /// The chat template cannot render the request, or the model cannot read an image in it.
     InvalidPrompt,
 }

@@ -23,6 +23,8 @@ from .responses_api import ResponsesApi
 
 # The longest time that one call of `receive` takes while data keeps coming.
 RECEIVE_SECONDS = 0.02
+# The codes of errors that say that an episode has reached a limit, and not that its request is wrong.
+LIMITS = ("episode_limit", "context_length_exceeded")
 
 
 class ChatServer:
@@ -39,10 +41,10 @@ class ChatServer:
             "v1/messages": MessagesApi(),
             "v1/messages/count_tokens": TokenCountApi(),
         }
-        # The reason for which the first malformed or unsupported request was refused.
-        self.rejection = ""
-        # The same for a request without the key, which need not be the agent's.
-        self.keyless_rejection = ""
+        # By error code, the reason for which the first malformed or unsupported request was refused.
+        self.rejections: dict[str | None, str] = {}
+        # The reason for which the latest request for a turn was refused, unless that is a limit.
+        self.last_rejection = ""
 
     def close(self) -> None:
         self.listener.close()
@@ -98,12 +100,17 @@ class ChatServer:
             raise ApiError(message, code="invalid_api_key", status=401)
 
     def error_body(self, request: HttpRequest, error: ApiError) -> Json:
-        """Also records the error, since the agent may hide it."""
-        if request.method == "POST" and error.status == 401:
-            self.keyless_rejection = error.message
-        elif request.method == "POST" and error.code != THREAD_UNSUPPORTED:
-            self.rejection = self.rejection or error.message
+        """Also records the error. A request without the key need not be the agent's."""
+        if request.method == "POST":
+            self.record(error, self.apis.get("/".join(request.path)) if request.is_admitted else None)
         return self.api_of(request).error_body(error)
+
+    def record(self, error: ApiError, api: Api | None) -> None:
+        """Notes an error, since the agent may hide it. `api` is None unless the agent has called an endpoint that exists."""
+        if error.code not in (*LIMITS, THREAD_UNSUPPORTED):
+            self.rejections.setdefault(error.code, error.message)
+        if api and not isinstance(api, TokenCountApi):
+            self.last_rejection = "" if error.code in LIMITS else error.message
 
 
 class Exchange:

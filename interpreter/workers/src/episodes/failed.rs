@@ -33,6 +33,11 @@ impl EpisodeFailure {
         EpisodeFailure { failure: Failure::new(Cause::Unasked, what.into()), is_lost: false }
     }
 
+    /// The failure of an agent that ended after a [rejection](super::StepResult::rejection).
+    pub fn rejected(what: String) -> EpisodeFailure {
+        EpisodeFailure { failure: Failure::new(Cause::Refused, what), is_lost: false }
+    }
+
     pub fn cause(&self) -> Cause {
         self.failure.cause
     }
@@ -103,12 +108,16 @@ impl Environment {
             None => counts.long_streak().map(|count| format!("all episodes of {count} batches in a row")),
         };
         if let Some(extent) = extent {
-            let help = format!("{extent} have failed; the model cannot learn from `otherwise` alone");
-            return Err(Box::new(self.diagnostic(place, first, &help)));
+            let advice = match first.cause() {
+                Cause::Refused => "change the agent's requests, or use a model that can read them",
+                _ => "the model cannot learn from `otherwise` alone",
+            };
+            return Err(Box::new(self.diagnostic(place, first, &format!("{extent} have failed; {advice}"))));
         }
 
         let consequence = match first.cause() {
             Cause::Unasked => "one without a turn gets the mean reward of its group",
+            Cause::Refused => "such an episode is unfinished, and keeps the agent's reward if it had a turn",
             _ if self.has_state => "they ended with the reward of `otherwise`",
             _ => "the model was shown the error",
         };

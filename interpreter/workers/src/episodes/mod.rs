@@ -75,6 +75,9 @@ pub struct StepResult {
     pub request: Option<Box<ChatRequest>>,
     /// The final rewards of an agent that gives one per role.
     pub role_rewards: BTreeMap<String, f64>,
+    /// Present if an agent has ended after a request that was refused, and not for a limit: a sentence with the reason.
+    #[serde(skip_serializing)]
+    pub rejection: Option<String>,
     /// Beside each observation, the tool's result if that is a list. A log has only the observations.
     #[serde(skip_serializing)]
     pub lists: Vec<Option<Json>>,
@@ -170,6 +173,13 @@ impl Environment {
     pub fn log(&self, episode: usize) -> EpisodeLog {
         let slot = self.slot_of(episode).and_then(|slot| self.slots[slot].as_ref());
         slot.map_or(vec![], |slot| slot.played.clone())
+    }
+
+    /// The models that the agent of an open episode has asked for a turn, whether or not it got one.
+    pub fn requested_roles(&self, episode: usize) -> BTreeSet<&str> {
+        let played = self.slot_of(episode).and_then(|slot| self.slots[slot].as_ref()).map(|slot| &slot.played);
+        let requests = played.into_iter().flatten().filter_map(|(_, result)| result.request.as_ref());
+        requests.filter(|request| !request.counts_tokens).map(|request| &*request.role).collect()
     }
 
     /// Marks an episode as paused until it is [restored](Environment::restore). On a full machine it may lose its worker meanwhile.

@@ -159,3 +159,4 @@ class Reply(TypedDict, total=False):
     # An agent's next request, or its final rewards.
     request: ChatRequest
     role_rewards: dict[str, float]
+    rejection: str

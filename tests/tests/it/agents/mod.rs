@@ -3,6 +3,7 @@
 mod cleanup;
 mod command_folders;
 mod exposure;
+mod harness;
 mod messages;
 mod requests;
 mod troubles;
@@ -10,6 +11,7 @@ mod troubles;
 use rlhf_test_support::{Ran, Scene};
 
 const APP: &str = include_str!("app.py");
+const HARNESS: &str = include_str!("harness.py");
 const MESSAGES: &str = include_str!("messages.py");
 
 /// A metric of each iteration in `out`.

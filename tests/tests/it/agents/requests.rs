@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{APP, MESSAGES, assert_says, curve};
+use super::{APP, HARNESS, MESSAGES, assert_says, curve};
 use crate::templates::scripted::{ScriptedModel, ScriptedRun};
 use crate::templates::thoughts::model;
 
@@ -10,6 +10,13 @@ const CALL: &str = r#"<tool_call>{"name": "book", "arguments": {"seats": "2", "h
 
 /// Plays one episode. `source` is an `env`'s source without its closing parenthesis. Each turn gets an end token.
 pub fn play(source: &str, turns: &[&str]) -> (ScriptedModel, ScriptedRun) {
+    let model = model("tagged", "<|im_end|>");
+    let run = play_with(&model, source, &Vec::from_iter(turns.iter().map(|turn| format!("{turn}<|im_end|>"))));
+    (model, run)
+}
+
+/// [`play`] with another model, and with turns that have their end tokens.
+pub fn play_with(model: &ScriptedModel, source: &str, turns: &[String]) -> ScriptedRun {
     let [params, arguments] =
         if source.starts_with("agent") { ["", "with: app()"] } else { ["price: int", "chat(\"Go.\"), with: app(7)"] };
     let threads = if source.starts_with("agent") { ", threads: sum(play.threads)" } else { "" };
@@ -23,12 +30,12 @@ step over rows[B: 1], iterations: 1 {{
 }}"
     );
 
-    let model = model("tagged", "<|im_end|>");
     model.scene.write("app.py", APP);
+    model.scene.write("harness.py", HARNESS);
     model.scene.write("messages.py", MESSAGES);
-    let run = model.run(&program, &Vec::from_iter(turns.iter().map(|turn| format!("{turn}<|im_end|>"))));
+    let run = model.run(&program, turns);
     assert_says(&run.ran, 0, "");
-    (model, run)
+    run
 }
 
 #[test]
@@ -37,7 +44,7 @@ fn request_fields_are_honoured_or_reported() {
     assert!(model.tokens.decode_all(&run.prompts[0]).ends_with("<think></think>"));
     assert!(model.tokens.decode_all(&run.prompts[3]).ends_with("assistant\nSo"));
     assert_says(&run.ran, 0, "sets `messages[].weight`, `unheard_of`, `mood` in");
-    assert_says(&run.ran, 0, "refused: Invalid 'n'");
+    assert_says(&run.ran, 0, "Invalid 'n'");
     assert_eq!(run.ran.err.matches("` sets `").count(), 1, "{}", run.ran.err);
     assert_eq!(["reward", "app/win", "finished"].map(|name| curve(&model.scene, name)[0]), [0.5, 1.0, 0.0]);
 }

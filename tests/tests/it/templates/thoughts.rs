@@ -12,9 +12,13 @@ const FINAL: &str = "<|end|><|start|>assistant<|channel|>final<|message|>";
 
 /// A model with one of the project's templates, whose marks are special tokens. It stops at `end`.
 pub fn model(template: &str, end: &str) -> ScriptedModel {
-    let template = std::fs::read_to_string(own_templates().join(format!("own-{template}.jinja"))).unwrap();
+    model_with(&std::fs::read_to_string(own_templates().join(format!("own-{template}.jinja"))).unwrap(), end)
+}
+
+/// [`model`] with the text of any template.
+pub fn model_with(template: &str, end: &str) -> ScriptedModel {
     let marks =
-        Vec::from_iter(rlhf_text::pattern(r"<\|\w+\|>|<｜[^｜]+｜>").find_iter(&template).map(|mark| mark.as_str()));
+        Vec::from_iter(rlhf_text::pattern(r"<\|\w+\|>|<｜[^｜]+｜>").find_iter(template).map(|mark| mark.as_str()));
     let config = json!({ "eos_token": end, "additional_special_tokens": marks, "chat_template": template });
     let scene = Scene::new();
     scene.write("text/tokenizer.json", &scene.read("model/tokenizer.json"));
@@ -172,7 +176,7 @@ fn thought_stays_inline_only_if_its_tags_are_visible() {
 }
 
 #[test]
-fn run_fails_if_the_template_drops_an_agent_message() {
+fn agent_message_is_read_although_the_template_moves_or_drops_it() {
     let model = model("deepseek", "<｜end▁of▁sentence｜>");
     let turns = ["So.<｜end▁of▁sentence｜>"; 2];
     let late = json!([
@@ -187,11 +191,7 @@ fn run_fails_if_the_template_drops_an_agent_message() {
     let template = "{% for m in messages if m.role != 'system' %}{{ m.reasoning_content if not m.content }}{{ m.content + eos_token }}{% endfor %}:";
     model.scene.write("model/chat_template.jinja", template);
     let (run, _) = episode(&model, AGENT, &late, &turns);
-    assert!(
-        run.ran.code != 0 && ["D311", "row 1", "brief."].iter().all(|part| run.ran.err.contains(part)),
-        "{}",
-        run.ran.err
-    );
+    assert_eq!(model.tokens.decode(&run.prompts[1]), "Go.:So.Be brief.:");
 
     let given = json!({ "role": "assistant", "content": "", "reasoning": "Hm.", "given": true });
     let (run, _) = episode(&model, AGENT, &json!([message("user", "Go."), given, message("assistant", "")]), &turns);

@@ -125,6 +125,7 @@ impl Environments {
                 model,
                 has_waiting: own().any(|(call, response)| !response.is_sampled && !response.is_due(call, model)),
                 reads_roles: !with.roles.is_empty() || setup.graph.reads(call.rollout, Member::Role),
+                has_engine: matches!(call.node.kind, NodeKind::Generate { engine: Some(_), .. }),
                 tokenizer: setup.tokenizer(call.model),
                 is_scored: setup.graph.reads_reward(with.env),
             };

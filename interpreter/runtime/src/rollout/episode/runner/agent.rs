@@ -6,10 +6,10 @@
 
 use rlhf_graph::Thoughts;
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tools, tool_calls};
+use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Tools, tool_calls};
 use rlhf_workers::episodes::{ChatRequest, Completion, PromptEnd, Refusal, Request, StepResult};
 
-use super::EpisodeRunner;
+use super::{EpisodeRunner, system_messages};
 use crate::batch::{self, last_thread};
 use crate::fault::Fault;
 use crate::frame::EpisodeEnd;
@@ -17,28 +17,25 @@ use crate::generate::{Observation, Turn, TurnLimits};
 
 const EFFORT: &str = "reasoning_effort";
 
-/// The reason for which a request gets no turn.
-enum RequestError {
-    /// The agent gets an error response. The fields are the way in which the episode ends if the agent then gives up,
-    /// the error's code, and its message.
-    Refused(EpisodeEnd, Refusal, String),
-    /// The chat template would drop a message, or an image is invalid. This ends the run.
-    Unread(Fault),
+/// The error response to a request that gets no turn.
+struct RequestError {
+    code: Refusal,
+    message: String,
+    /// The way in which the episode ends if the agent then gives up.
+    end: EpisodeEnd,
 }
 
 impl RequestError {
-    /// The error for messages that cannot be tokenized.
-    fn invalid(fault: Fault) -> RequestError {
-        if rlhf_text::is_unread(&fault.diagnostic) || rlhf_image::is_image_error(&fault.diagnostic) {
-            RequestError::Unread(fault)
-        } else {
-            RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone())
-        }
+    /// The error for messages that the model cannot read.
+    fn invalid(Fault { diagnostic, .. }: Fault) -> RequestError {
+        let help = diagnostic.help.as_ref().map(|help| format!("; {help}")).unwrap_or_default();
+        let message = format!("{}{help}", diagnostic.message);
+        RequestError { code: Refusal::InvalidPrompt, message, end: EpisodeEnd::Done }
     }
 
     fn too_long(positions: usize) -> RequestError {
         let message = format!("This model's maximum context length is {positions} tokens, and the messages exceed it.");
-        RequestError::Refused(EpisodeEnd::Context, Refusal::ContextLengthExceeded, message)
+        RequestError { code: Refusal::ContextLengthExceeded, message, end: EpisodeEnd::Context }
     }
 }
 
@@ -46,8 +43,7 @@ impl EpisodeRunner<'_> {
     /// Begins the turn that an agent asks for, counts the tokens of its request, or ends its episode.
     pub(super) fn serve(&mut self, index: usize, mut outcome: StepResult) -> Result<(), Fault> {
         let Some(mut request) = outcome.request.take() else {
-            self.end_agent(index, outcome);
-            return Ok(());
+            return self.end_agent(index, outcome);
         };
         let has_model = self.config.roles.is_empty() || self.config.roles.contains_key(&request.role);
         if !has_model && !request.counts_tokens {
@@ -71,14 +67,17 @@ impl EpisodeRunner<'_> {
         if request.counts_tokens {
             match self.with_fallbacks(index, &mut request, Self::count_tokens) {
                 Ok(prompt_tokens) => self.env.submit(self.id(index), &Request::Count { prompt_tokens }),
-                Err(error) => self.refuse(index, error)?,
+                Err(error) => self.refuse(index, error),
             }
             return Ok(());
         }
 
         let (tokens, thread) = match self.with_fallbacks(index, &mut request, Self::tokenize) {
             Ok(tokenized) => tokenized,
-            Err(error) => return self.refuse(index, error),
+            Err(error) => {
+                self.refuse(index, error);
+                return Ok(());
+            }
         };
         self.env.accept(self.id(index));
 
@@ -171,48 +170,59 @@ impl EpisodeRunner<'_> {
         }
     }
 
-    /// Sends the agent an error response, or ends the run.
-    fn refuse(&mut self, index: usize, error: RequestError) -> Result<(), Fault> {
-        match error {
-            RequestError::Unread(fault) => Err(self.located(index, fault)),
-            RequestError::Refused(end, code, message) => {
-                self.episodes[index].end = end;
-                self.env.submit(self.id(index), &Request::Refuse { code, message });
-                Ok(())
-            }
-        }
+    fn refuse(&mut self, index: usize, RequestError { code, message, end }: RequestError) {
+        self.episodes[index].end = end;
+        self.env.submit(self.id(index), &Request::Refuse { code, message });
     }
 
-    /// Applies `tokenize` to a request, with two fallbacks that rewrite the request.
-    ///
-    /// If the new messages cannot be appended to the continued turn, as when the template moves one before earlier
-    /// turns, the whole conversation is tokenized as a new thread. If the template refuses a new thread or drops a part
-    /// of it, several leading system messages are joined into one.
+    /// Applies `tokenize` to a request. If the chat template refuses it or drops a part of it, the request is rewritten
+    /// to the first form that the model can read.
     fn with_fallbacks<T>(
         &mut self,
         index: usize,
         request: &mut ChatRequest,
         tokenize: fn(&mut Self, usize, &ChatRequest) -> Result<T, RequestError>,
     ) -> Result<T, RequestError> {
-        match (tokenize(self, index, request), request.continues) {
-            (Err(RequestError::Unread(_)), Some(turn)) => {
-                let history = self.episodes[index].history(turn);
-                request.messages.splice(..0, history);
-                request.continues = None;
-                self.with_fallbacks(index, request, tokenize)
-            }
-            (Err(error @ (RequestError::Unread(_) | RequestError::Refused(_, Refusal::InvalidPrompt, _))), None) => {
-                request.messages = with_one_system_message(&request.messages).ok_or(error)?;
-                tokenize(self, index, request)
-            }
-            (tokenized, _) => tokenized,
+        let is_invalid =
+            |result: &Result<T, _>| matches!(result, Err(RequestError { code: Refusal::InvalidPrompt, .. }));
+        let mut result = tokenize(self, index, request);
+        if !is_invalid(&result) {
+            return result;
         }
+
+        let history = request.continues.map_or(vec![], |turn| self.episodes[index].history(turn));
+        let whole = [&history[..], &request.messages[..]].concat();
+        // The whole conversation comes first, as a new thread: a template may move a message before earlier turns.
+        let forms = [
+            Some((None, whole.clone())),
+            request.continues.map(|turn| (Some(turn), system_messages::without_any(&request.messages))),
+            Some((None, system_messages::with_one(&whole))),
+            Some((None, system_messages::without_any(&whole))),
+        ];
+        for (continues, messages) in forms.into_iter().flatten() {
+            if is_invalid(&result) && (continues != request.continues || messages != request.messages) {
+                request.continues = continues;
+                request.messages = messages;
+                result = tokenize(self, index, request);
+            }
+        }
+
+        if result.is_ok() && request.messages != whole {
+            self.warn_once(
+                Code::IgnoredRequestField,
+                "sends system messages where the chat template does not read them",
+                "their text is moved into the adjacent message, where the model reads it",
+            );
+        }
+        result
     }
 
     /// The tokens that the model reads before it answers a request, and their thread.
     fn tokenize(&mut self, index: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
-        let limit = |end, what: &str| {
-            RequestError::Refused(end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."))
+        let limit = |end, what: &str| RequestError {
+            code: Refusal::EpisodeLimit,
+            message: format!("The episode has used up its {what}."),
+            end,
         };
 
         let episode = &self.episodes[index];
@@ -305,27 +315,26 @@ impl EpisodeRunner<'_> {
         limit - episode.prompt.len() - reply_tokens - self.sampled[index].len()
     }
 
-    fn has_warning(&self, code: Code) -> bool {
-        self.env.warnings.iter().any(|warning| warning.code == code)
+    /// Queues a warning, unless it is queued already. `predicate` continues a sentence that begins with the agent's name.
+    pub(super) fn warn_once(&mut self, code: Code, predicate: &str, help: &str) {
+        let declared = &self.env.declared;
+        let message = format!("`{}` {predicate}", declared.name);
+        if self.env.warnings.iter().all(|warning| warning.message != message) {
+            self.env.warnings.push(Diagnostic::warning(code, declared.span, message).help(help));
+        }
     }
 
     /// R411, unless the program says where thoughts go.
     fn warn_of_inline_thought(&mut self) {
-        let declared = &self.env.declared;
-        if declared.options.thoughts.is_none()
-            && self.thoughts == Thoughts::Inline
-            && !self.has_warning(Code::ThoughtInContent)
-        {
-            let message = format!("`{}` gets the model's thought in `content`, before the answer", declared.name);
+        if self.env.declared.options.thoughts.is_none() && self.thoughts == Thoughts::Inline {
             let help = "`thoughts: separate` moves it to `reasoning_content`; write `thoughts: inline` if the agent parses the tags itself";
-            self.env.warnings.push(Diagnostic::warning(Code::ThoughtInContent, declared.span, message).help(help));
+            self.warn_once(Code::ThoughtInContent, "gets the model's thought in `content`, before the answer", help);
         }
     }
 
     /// R410 for the fields that differ from the program's options, and the variables that the template never reads.
     fn warn_of_ignored(&mut self, request: &ChatRequest) {
         let sampling = self.config.sampling;
-        let declared = &self.env.declared;
         // A request may write "no top-k" as 0 or as -1, so `top_k` has two entries.
         let in_effect = [
             ("temperature", sampling.temperature),
@@ -346,22 +355,14 @@ impl EpisodeRunner<'_> {
         });
 
         let names = Vec::from_iter(ignored.chain(unread).map(|(name, _)| name.escape_debug().to_string())).join("`, `");
-        let message = format!("`{}` sets `{names}` in its requests, without effect", declared.name);
-        if !names.is_empty() && self.env.warnings.iter().all(|warning| warning.message != message) {
+        if !names.is_empty() {
             let help =
                 "the options of `generate` decide how tokens are sampled, and the chat template what the model reads";
-            self.env.warnings.push(Diagnostic::warning(Code::IgnoredRequestField, declared.span, message).help(help));
+            self.warn_once(Code::IgnoredRequestField, &format!("sets `{names}` in its requests, without effect"), help);
         }
     }
 }
 
 fn text_bytes(request: &ChatRequest) -> usize {
     request.messages.iter().map(|message| message.text().len()).sum()
-}
-
-/// The messages with the leading system messages joined, if there are several.
-fn with_one_system_message(messages: &[Message]) -> Option<Vec<Message>> {
-    let leading = messages.iter().take_while(|message| message.role() == "system");
-    let texts = Vec::from_iter(leading.map(Message::text));
-    (texts.len() > 1).then(|| [&[messages[0].with("content", texts.join("\n\n"))], &messages[texts.len()..]].concat())
 }

@@ -3,11 +3,15 @@
 //! The *role* of a turn is the model name in the agent's request. A *side role* is answered but not trained: its turns
 //! are later removed from the rollout.
 
+use std::collections::BTreeSet;
+
+use rlhf_graph::RewardId;
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_workers::episodes::{EpisodeFailure, StepResult};
 
 use super::EpisodeRunner;
-use crate::frame::EpisodeEnd;
+use crate::fault::{Fault, Result};
+use crate::frame::{Episode, EpisodeEnd};
 
 /// The model that the agent's server lists.
 const POLICY: &str = "policy";
@@ -15,26 +19,40 @@ const POLICY: &str = "policy";
 impl EpisodeRunner<'_> {
     /// Ends an agent's episode: marks its side roles, records why it ended, and assigns its rewards. The episode's
     /// reward goes to the last trained turn. A reward for one role goes to the last turn of that role.
-    pub(super) fn end_agent(&mut self, index: usize, outcome: StepResult) {
-        if outcome.truncated {
-            self.mark_side_roles_of_unscored(index);
-        } else if outcome.role_rewards.is_empty() || !self.env.declared.options.roles.is_empty() {
+    ///
+    /// An agent that ends after a refused request has failed, even if it hides the error. It keeps its reward, which is
+    /// that of the model's work so far. R413 if it is unknown which roles have earned the reward.
+    pub(super) fn end_agent(&mut self, index: usize, outcome: StepResult) -> Result<()> {
+        let has_one_reward = outcome.role_rewards.is_empty();
+        if has_one_reward && self.config.is_scored && !outcome.truncated && self.leaves_roles_open() {
+            let roles = self.env.requested_roles(self.id(index));
+            if roles.len() > 1 && !roles.contains(POLICY) {
+                return Err(self.ambiguous_roles(roles));
+            }
+        }
+        if has_one_reward || !self.env.declared.options.roles.is_empty() {
             self.mark_side_roles(index);
         }
         self.close(index);
 
+        let location = self.location(index);
         let episode = &mut self.episodes[index];
+        let mut failure = outcome.rejection.map(EpisodeFailure::rejected);
         match episode.last_trained_turn() {
             // A limit has already ended the episode.
             last if episode.end != EpisodeEnd::Done && (last.is_some() || episode.rewards.is_empty()) => {}
+            Some(_) if failure.is_some() => episode.end = EpisodeEnd::Truncated,
             Some(last) if self.progress[index].truncated.contains(&last) => episode.end = EpisodeEnd::Tokens,
             Some(_) => {}
             None => {
                 episode.end = EpisodeEnd::Unasked;
-                episode.has_failed = true;
-                self.progress[index].failure = Some((self.location(index), EpisodeFailure::unasked()));
-                return;
+                failure.get_or_insert_with(EpisodeFailure::unasked);
             }
+        }
+        episode.has_failed = failure.is_some();
+        self.progress[index].failure = failure.map(|failure| (location, failure));
+        if episode.end == EpisodeEnd::Unasked {
+            return Ok(());
         }
 
         episode.metrics = outcome.metrics;
@@ -50,43 +68,54 @@ impl EpisodeRunner<'_> {
         let otherwise = self.env.declared.otherwise.as_ref().and_then(|value| value.number());
         let reward = if outcome.truncated { otherwise.unwrap_or(outcome.reward) } else { outcome.reward };
         self.add_reward(index, reward);
+        Ok(())
     }
 
-    /// Marks the side roles of an episode that returned no reward. If there is neither a `roles:` option nor a role
-    /// named "policy", nothing is marked: the roles may be players, each of which would have had a reward.
-    pub(super) fn mark_side_roles_of_unscored(&mut self, index: usize) {
-        if !self.env.declared.options.roles.is_empty() || self.episodes[index].roles().any(|role| role == POLICY) {
-            self.mark_side_roles(index);
-        }
-    }
-
-    /// Marks the roles that `roles:` does not list as side roles.
+    /// Marks the side roles: those that `roles:` does not list, or else all but "policy", of which R413 warns.
     ///
-    /// Without `roles:`, all roles are trained if the program tells them apart. Otherwise only "policy", or else the
-    /// first role, is trained, and R413 warns of the others.
-    fn mark_side_roles(&mut self, index: usize) {
-        let declared = &self.env.declared;
-        let listed = &declared.options.roles;
-        let episode = &self.episodes[index];
-        let main = episode.roles().find(|role| *role == POLICY).or(episode.roles().next()).unwrap_or(POLICY);
-        let is_trained = |role: &str| match &listed[..] {
-            [] => self.config.reads_roles || role == main,
-            listed => listed.iter().any(|listed_role| listed_role == role),
+    /// An agent that never asks for "policy" has none. It has one role, or its roles share no reward.
+    pub(super) fn mark_side_roles(&mut self, index: usize) {
+        let has_policy = self.leaves_roles_open() && self.env.requested_roles(self.id(index)).contains(POLICY);
+        let listed = &self.env.declared.options.roles;
+        let is_side = |role: &&str| match &listed[..] {
+            [] => has_policy && *role != POLICY,
+            listed => listed.iter().all(|listed_role| listed_role != role),
         };
-        let side = Vec::from_iter(episode.roles().filter(|role| !is_trained(role)).map(String::from));
+        let side = Vec::from_iter(self.episodes[index].roles().filter(is_side).map(String::from));
 
-        if let Some(first) = side.first()
-            && listed.is_empty()
-        {
-            let message = format!(
-                "`{}` also asks for the model {first:?}, and only the turns of {main:?} are trained",
-                declared.name
-            );
+        if let Some(first) = side.first().filter(|_| has_policy) {
+            let predicate = format!("also asks for the model {first:?}, and only the turns of {POLICY:?} are trained");
             let help = format!(
-                "the policy answers both; `roles: [{main:?}]` keeps it so, and `roles: [{main:?}, {first:?}]` trains both"
+                "the policy answers both; `roles: [{POLICY:?}]` keeps it so, and `roles: [{POLICY:?}, {first:?}]` trains both"
             );
-            self.env.warnings.push(Diagnostic::warning(Code::SideCall, declared.span, message).help(help));
+            self.warn_once(Code::SideCall, &predicate, &help);
         }
         self.episodes[index].side_roles.extend(side);
+    }
+
+    /// R413 if an episode without a turn of "policy" would train a role that is a side role in another episode.
+    pub(super) fn check_side_roles(&self, env: RewardId) -> Result<()> {
+        let side = BTreeSet::from_iter(self.due(env).flat_map(|episode| &episode.side_roles).map(String::as_str));
+        let others = self.due(env).filter(|episode| !episode.has_failed && episode.roles().all(|role| role != POLICY));
+        match others.flat_map(Episode::roles).find(|role| side.contains(role)) {
+            Some(role) if self.leaves_roles_open() => Err(self.ambiguous_roles([POLICY, role].into())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the program neither lists the roles that are trained, nor tells them apart.
+    pub(super) fn leaves_roles_open(&self) -> bool {
+        self.env.declared.options.roles.is_empty() && !self.config.reads_roles
+    }
+
+    fn ambiguous_roles(&self, roles: BTreeSet<&str>) -> Fault {
+        let declared = &self.env.declared;
+        let roles = Vec::from_iter(roles);
+        let message =
+            format!("`{}` asks for the models {roles:?}, and the program does not say which to train", declared.name);
+        let help = format!(
+            "add `roles: {roles:?}` to its options, without the models that only write a title, judge or play the user"
+        );
+        Box::new(Diagnostic::error(Code::SideCall, declared.span, message).help(help)).into()
     }
 }

@@ -9,6 +9,7 @@
 
 mod agent;
 mod agent_end;
+mod system_messages;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,7 +18,7 @@ use std::time::Duration;
 use rlhf_graph::diag::Code;
 use rlhf_graph::{ModelId, RewardId, Thoughts};
 use rlhf_image::store;
-use rlhf_image::tokens::{images, text_ids};
+use rlhf_image::tokens::{images, is_image, text_ids};
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, ThoughtMarks, Tokenizer, Tools};
 use rlhf_workers::episodes::{ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
@@ -92,6 +93,8 @@ pub struct EpisodeConfig<'a> {
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
     pub reads_roles: bool,
+    /// Whether an inference server samples, which cannot be sent images.
+    pub has_engine: bool,
     /// The model of each role, if the call names them, and the one that samples now. A request to another pauses its episode.
     pub roles: &'a BTreeMap<String, ModelId>,
     pub model: ModelId,
@@ -286,6 +289,7 @@ impl<'a> EpisodeRunner<'a> {
         // Each task is judged by itself, so that the others do not hide its failures.
         let mut warnings = vec![];
         for env in BTreeSet::from_iter(self.config.starts.iter().map(|start| start.env)) {
+            self.check_side_roles(env)?;
             let failures =
                 Vec::from_iter(self.due_indices(env).filter_map(|index| self.progress[index].failure.clone()));
             let failure_warning = self.env.check_failures(env, &failures, self.due(env).count())?;
@@ -496,6 +500,9 @@ impl<'a> EpisodeRunner<'a> {
         let vocab = self.model.vocab;
 
         // Verify images here, where the error can name the row and turn, rather than in a forward pass.
+        if self.config.has_engine && tokens.iter().copied().any(is_image) {
+            return Err(rlhf_image::unsupported_by_engine().into());
+        }
         images([&*tokens]).into_iter().try_for_each(|image| store::get(image)?.verify())?;
         if let Some(token) = text_ids(&tokens).find(|token| *token as usize >= vocab) {
             let name = &self.env.declared.name;
@@ -574,7 +581,7 @@ impl<'a> EpisodeRunner<'a> {
                 self.reply(index, &turn, outcome)
             }
             _ => {
-                self.mark_side_roles_of_unscored(index);
+                self.mark_side_roles(index);
                 let episode = &mut self.episodes[index];
                 episode.rewards.fill(0.0);
                 episode.reward = 0.0;

@@ -33,8 +33,7 @@ impl EpisodeRunner<'_> {
 
         let mut trained_roles =
             self.due(env).filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
-        if !self.config.reads_roles
-            && self.env.declared.options.roles.is_empty()
+        if self.leaves_roles_open()
             && let Some(first) = trained_roles.next()
             && let Some(other) = trained_roles.find(|role| *role != first)
         {
