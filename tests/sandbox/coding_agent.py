@@ -102,6 +102,51 @@ def limits(scene):
             shutil.rmtree(run.out)
 
 
+def refusing_model(scene, condition):
+    """The setting for a copy of the model whose template refuses each message `m` that meets a condition."""
+    template = shutil.copytree(scene.policy.folder, Path("refusing")) / "chat_template.jinja"
+    check = "{% for m in messages %}{{ raise_exception('Not this message.') if " + condition + " }}{% endfor %}"
+    template.write_text(check + template.read_text())
+    return "base=./refusing"
+
+
+def refusals(scene):
+    """In one episode of two, the template refuses a command's output. The guide's agents hide that error."""
+    base = refusing_model(scene, "m.role == 'tool' and 'forbidden' in m.content")
+    with network_namespace():
+        for task in ("fix.rlhf", "inside.rlhf"):
+            scene.policy.play(FIX, script("echo forbidden"))
+            run = scene.start(task, base, "group=2", "steps=1").wait(0, "its last request was refused")
+            assert (run.curve("reward"), run.curve("coder/failed")) == ([0.5], [0.5]), run.said()
+            assert "Not this message." in run.said()
+            shutil.rmtree(run.out)
+
+
+def requests(scene):
+    """The harness sends the requests of larger ones. As Qwen3.5's, the template allows only a first system message."""
+    settings = [refusing_model(scene, "m.role == 'system' and not loop.first"), "group=2", "steps=1"]
+    shutil.copy(Path(__file__).with_name("harness_requests.py"), ".")
+    edit("coder.py", "from sandbox import", "import harness_requests\nfrom sandbox import")
+    edit("coder.py", "openai/policy", "openai/large")
+
+    scene.policy.play(FIX)
+    run = scene.start("fix.rlhf", *settings).wait(1, 'add `roles: ["large", "small"]`')
+    assert not scene.has_trained()
+    shutil.rmtree(run.out, ignore_errors=True)
+
+    edit("fix.rlhf", "turns: 20", 'roles: ["large"], turns: 20')
+    run = scene.start("fix.rlhf", *settings).wait()
+    assert (run.curve("reward"), run.curve("coder/failed")) == ([1], [0]), run.said()
+    assert {message["thread"] for sample in run.lines("samples") for message in sample["messages"]} == {0}
+    assert "Skills: none" in scene.policy.seen() and "billing" not in scene.policy.seen()
+    shutil.rmtree(run.out)
+
+    # The model fixes the code, and then looks at an image that it cannot read.
+    scene.policy.play([FIX[0], *script("echo plot.png")])
+    run = scene.start("fix.rlhf", *settings).wait(0, "gets an image")
+    assert (run.curve("reward"), run.curve("coder/failed")) == ([1], [1]), run.said()
+
+
 def break_bubblewrap(condition):
     """Makes the real bubblewrap fail at a missing mount, in the calls whose number `$n` meets a condition."""
     calls = shlex.quote(str(Path("calls").absolute()))
@@ -181,4 +226,4 @@ def stops(scene):
         assert_nothing_is_left()
 
 
-SCENARIOS = [harness, inside, limits, outage, outage_inside, unreachable, docker, stops]
+SCENARIOS = [harness, inside, limits, refusals, requests, outage, outage_inside, unreachable, docker, stops]

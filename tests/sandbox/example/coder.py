@@ -32,5 +32,6 @@ def solve(repo, issue):
         try:
             DefaultAgent(model, Sandboxed(sandbox), **config["agent"]).run(issue)
         except BadRequestError as error:
-            print(error)  # The turns or tokens are used up. The work so far is still graded.
+            # The work so far is still graded. Unless the turns or tokens are used up, rlhf reports a failed episode.
+            print(error)
         return float(tests_pass(sandbox))

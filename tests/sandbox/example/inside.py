@@ -43,7 +43,8 @@ try:
             )
 
         status, output = run(linked, harness, variables)
-        # The harness fails with this error when the turns or tokens are used up. The work so far is still graded.
+        # The harness fails with this error when a request is refused, and the work so far is still graded. Unless the
+        # turns or tokens are used up, rlhf reports a failed episode.
         if status != 0 and "BadRequestError" not in output:
             sys.exit(f"{output[-2000:]}\nthe harness ended with status {status}")
         print(float(tests_pass(sandbox)))
