@@ -429,7 +429,7 @@ JOBS = {
         params={"batch": "512", "group": "16", "limit": "8192", "updates": "16"},
         nodes=4,
         mean_length=8000,
-        most_host_work=HostWork(launches=2_650_000, syncs=36_000, value_bytes=240e6, text_tokens=46_000),
+        most_host_work=HostWork(launches=2_650_000, syncs=36_000, value_bytes=240e6, text_tokens=1_570_000),
     ),
     "lora-397b": large(
         PROGRAMS / "lora.rlhf",
