@@ -13,6 +13,9 @@
 //! 3. **Finish.** The new tokens are appended, and rescored if the sampler's log-probabilities are not those of `.logp`. With
 //!    `stale`, the responses are kept for later rounds and for saves. The oldest batch moves to its holders.
 //!
+//! One call of the sampler, a *pass*, covers all cases that share their temperature and filters. In a mixture, it also covers the
+//! rounds of the later evaluations.
+//!
 //! The rollout and its members (`.text`, `.logp`…) then become values of the frame. A reward is a later call, [`Rewards::score`]:
 //! its callers get their arguments and call their workers, and the first of them checks all results and broadcasts the scores.
 //!
