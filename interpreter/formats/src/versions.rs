@@ -3,10 +3,13 @@
 //! Increase a version when an older reader would misread the new form. The reader of a format handles its older versions.
 
 /// `state.json` and the other files of a resume state.
-pub const RESUME_STATE: u32 = 9;
+pub const RESUME_STATE: u32 = 10;
 
 /// The first resume state whose cursors count the rows of an epoch's incomplete last batch.
 pub const RESUME_STATE_WITH_TAILS: u32 = 9;
+
+/// The first resume state that stores where each task of a mixture stands in its rows.
+pub const RESUME_STATE_WITH_TASK_POSITIONS: u32 = 10;
 
 /// `manifest.json` of a run directory.
 pub const MANIFEST: u32 = 1;

@@ -14,6 +14,9 @@ pub struct Inheritance {
     pub anew: BTreeSet<String>,
     /// The parent's reading of each dataset that the branch reads differently.
     pub former_readings: BTreeMap<String, RowReading>,
+    /// The parent's [`task_shares`], if the branch has others. A state before format 10 does not store them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_shares: Option<Vec<(String, f64)>>,
     /// Whether the responses in flight and their queued batches are dropped.
     pub resamples: bool,
     /// Whether the worst scores so far are those of other rewards.
@@ -35,6 +38,12 @@ pub struct RowReading {
     pub is_filtered: bool,
     /// Whether epochs are shuffled.
     pub order: RowOrder,
+}
+
+/// The name and the share of each task that a dataset joins; empty unless it is that of a mixture with `mix=`.
+pub fn task_shares(graph: &Graph, data: DataId) -> Vec<(String, f64)> {
+    let tasks = graph.mixture.iter().filter(|mixture| mixture.data == data).flat_map(|mixture| &mixture.tasks);
+    tasks.filter_map(|task| Some((task.name.clone(), task.share?))).collect()
 }
 
 impl RowReading {

@@ -199,6 +199,11 @@ impl Epochs {
         }
     }
 
+    /// Whether the rows, or the way of reading them, have changed during the run.
+    pub fn is_edited(&self) -> bool {
+        self.edited.is_some() || self.shares.as_ref().is_some_and(TaskShares::is_restarted)
+    }
+
     /// The number of distinct rows in the first batches of a dataset that was not edited.
     pub fn distinct_rows(&self, iterations: usize) -> usize {
         let rows = iterations.saturating_mul(self.batch);
@@ -206,22 +211,35 @@ impl Epochs {
     }
 
     /// Continues an epoch of the `former` rows with those that are unused, and with the new ones. `moved` has the position
-    /// of each former row among today's, and `self.edited` is still that of the former rows.
+    /// of each former row among today's, and `self.edited` is still that of the former rows. Under shares, each task continues
+    /// its own pass.
     pub fn follow_edit(&mut self, mut former: Epochs, moved: &[Option<u32>], iteration: usize, cursor: usize) {
         former.edited = self.edited.take();
         let (epoch, read) = former.locate(cursor);
         let extra_rows = former.extra_rows(iteration, cursor, self.kept_rows as f64 / self.rows as f64);
-        let former = former.rows_of(epoch);
+        let remaining = match &former.shares {
+            Some(shares) => {
+                let used = shares.used_rows(cursor, former.order);
+                (0..former.rows).filter(|row| !used.contains(row)).collect()
+            }
+            None => former.rows_of(epoch)[read..].to_vec(),
+        };
         let rows = self.rows;
 
-        let mut unused = Vec::from_iter(former[read..].iter().filter_map(|row| Some((*moved.get(*row)?)? as usize)));
+        let mut unused = Vec::from_iter(remaining.iter().filter_map(|row| Some((*moved.get(*row)?)? as usize)));
         let mut is_new = vec![true; rows];
         moved.iter().flatten().for_each(|row| is_new[*row as usize] = false);
         unused.extend((0..rows).filter(|row| is_new[*row]));
 
+        if let Some(shares) = &mut self.shares {
+            let mut is_unused = vec![false; rows];
+            unused.iter().for_each(|row| is_unused[*row] = true);
+            return shares.restart(cursor, &is_unused);
+        }
+
         match self.order {
             Order::Data => unused.sort_unstable(),
-            Order::Seeded(seed) if is_new.contains(&true) => {
+            Order::Seeded(seed) if is_new.contains(&true) || former.shares.is_some() => {
                 let shuffled = permutation(&[seed, epoch as u64, cursor as u64], unused.len());
                 unused = shuffled.into_iter().map(|position| unused[position]).collect();
             }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use rlhf_comm::Group;
 use rlhf_data::{Row, RowReview, SeenRows, Table};
 use rlhf_graph::diag::Code;
-use rlhf_graph::{DataId, RowOrder, Schedule, Scope};
-use rlhf_plan::inheritance::RowReading;
+use rlhf_graph::{DataId, Graph, RowOrder, Schedule, Scope};
+use rlhf_plan::inheritance::{RowReading, task_shares};
 use rlhf_plan::job::{Event, Job};
 
 use super::row_filter::{FixedConditions, is_fixed};
@@ -159,17 +159,13 @@ impl Setup<'_> {
 
     /// The shares of the tasks, if a dataset is that of a mixture with `mix=`.
     fn shares(&self, data: DataId, filter: &RowFilter) -> Result<Option<TaskShares>> {
-        let Some(mixture) = self.graph.mixture.as_ref().filter(|mixture| mixture.data == data) else { return Ok(None) };
-        let rows = self.tables[data.0 as usize].task_rows();
-        let shares = mixture.shares().map(|shares| TaskShares::new(&shares, rows, |row| filter.keeps(row)));
-        shares.transpose().map_err(|task| {
-            let message = format!(
-                "the task `{}` cannot have its share, since all its rows are skipped",
-                mixture.tasks[task].name
-            );
-            Fault::code(Code::TooFewRows, message)
-                .help("relax the step's `where` or `prompt_limit=`, or leave the task out")
-        })
+        let shares = task_shares(self.graph, data);
+        let sequence = sequence_of(self.graph, &shares, &self.tables[data.0 as usize], filter);
+        let Some(task) = sequence.as_ref().and_then(TaskShares::empty_task) else { return Ok(sequence) };
+
+        let message = format!("the task `{}` cannot have its share, since all its rows are skipped", shares[task].0);
+        Err(Fault::code(Code::TooFewRows, message)
+            .help("relax the step's `where` or `prompt_limit=`, or leave the task out"))
     }
 
     /// Whether the rows of each iteration follow from a dataset's epochs alone.
@@ -204,10 +200,12 @@ impl Setup<'_> {
             let current = former_identities.get(&data).unwrap_or(&table.identities);
 
             let mut former_digests = None;
+            let mut stored_shares = None;
             if self.anew.contains(name) {
                 former_digests = Some(vec![]);
             } else if let Some(stored) = &stored {
-                epochs.edited = stored.edited_epoch(name)?.filter(|_| epochs.shares.is_none());
+                epochs.edited = stored.edited_epoch(name)?;
+                stored_shares = stored.task_shares(name)?;
                 let is_edited =
                     resumed.data.get(data.0 as usize).is_some_and(|checksum| !table.has_checksum(*checksum));
                 if is_edited || !table.has_complete_checksum() {
@@ -221,30 +219,50 @@ impl Setup<'_> {
                 let former = Epochs::new(seeded(order, self.job.seed, position), rows, batch, filter);
                 if resumed.drops_tails() { former.without_tails() } else { former }
             };
-            // Under shares, the cursor alone says how far each task has come.
-            let has_epochs = self.graph.priority(axis).is_none() && epochs.shares.is_none();
+            let has_epochs = self.graph.priority(axis).is_none();
 
             let digests = former_digests.as_ref().unwrap_or(current);
-            let has_changed =
-                former_digests.as_ref().is_some_and(|digests| digests != current) || former_reading.is_some();
+            let moved = (former_digests.is_some() || former_reading.is_some())
+                .then(|| rlhf_data::matching_rows(digests, current));
+            let unmoved = || Vec::from_iter((0..table.rows() as u32).map(Some));
+
+            // Before format 10, the shares and the cursor give the position of each task, provided that its rows are today's.
+            let is_stored = stored_shares.is_some();
+            let former_shares = stored_shares.or_else(|| {
+                let of_parent = resumed.inheritance.as_ref().and_then(|parent| parent.former_shares.clone());
+                let shares = of_parent.unwrap_or_else(|| task_shares(self.graph, data));
+                sequence_of(self.graph, &shares, table, &epochs.filter)
+            });
+            let followed = moved.as_ref().filter(|_| is_stored || former_shares.is_none());
+            let has_other_rows = followed.is_some() && digests != current;
+
+            let has_changed = match (&former_shares, &epochs.shares) {
+                (None, None) => has_other_rows || former_reading.is_some(),
+                (Some(former), Some(shares)) => {
+                    let key = |reading: RowReading| (reading.position, reading.order);
+                    has_other_rows
+                        || !former.has_same_tasks(shares)
+                        || key(former_reading.unwrap_or(reading)) != key(reading)
+                }
+                _ => true,
+            };
             let is_counted_otherwise =
                 resumed.drops_tails() && !matches!(epochs.filter, RowFilter::AtRunTime(_)) && !epochs.fills_batches();
-            if has_epochs && is_counted_otherwise && !has_changed {
-                // The rest of the current epoch gets its tail back. Batches that were read ahead stay as they are.
-                let unmoved = Vec::from_iter((0..table.rows() as u32).map(Some));
-                let cursor = resumed.cursors.get(name).copied().unwrap_or(0);
-                epochs.follow_edit(former_epochs(table.rows()), &unmoved, resumed.batches_read(name), cursor);
-            }
-            if former_digests.is_none() && former_reading.is_none() {
-                continue;
-            }
 
-            let moved = rlhf_data::matching_rows(digests, current);
             if has_epochs && has_changed {
-                let cursor = resumed.cursor_before_queue(name);
-                epochs.follow_edit(former_epochs(digests.len()), &moved, resumed.iteration, cursor);
+                let followed = followed.cloned().unwrap_or_else(unmoved);
+                let mut former = former_epochs(followed.len());
+                former.shares = former_shares;
+                epochs.follow_edit(former, &followed, resumed.iteration, resumed.cursor_before_queue(name));
+            } else if epochs.shares.is_some() {
+                epochs.shares = former_shares;
+                epochs.edited = None;
+            } else if has_epochs && is_counted_otherwise {
+                // The rest of the current epoch gets its tail back. Batches that were read ahead stay as they are.
+                let cursor = resumed.cursors.get(name).copied().unwrap_or(0);
+                epochs.follow_edit(former_epochs(table.rows()), &unmoved(), resumed.batches_read(name), cursor);
             }
-            self.moved_rows.insert(data, moved);
+            self.moved_rows.extend(moved.map(|moved| (data, moved)));
         }
         Ok(())
     }
@@ -302,6 +320,16 @@ impl Setup<'_> {
             }
         }
     }
+}
+
+/// The sequence in which tasks with these names and `shares` would read a joined table from its start; `None` without shares.
+fn sequence_of(graph: &Graph, shares: &[(String, f64)], table: &Table, filter: &RowFilter) -> Option<TaskShares> {
+    let rows = table.task_rows();
+    let task = |(name, share): &(String, f64)| {
+        let index = graph.mixed_tasks().iter().position(|task| task.name == *name);
+        (*share, index.and_then(|index| rows.get(index).cloned()).unwrap_or_default())
+    };
+    (!shares.is_empty() && !rows.is_empty()).then(|| TaskShares::new(shares.iter().map(task), |row| filter.keeps(row)))
 }
 
 /// The order of the step's dataset at a `position`.

@@ -259,7 +259,7 @@ impl Schedule<'_> {
         let rows = epochs.kept_rows();
         let batch = self.setup.graph.most(axis).unwrap_or(1);
 
-        let is_upper_bound = !self.setup.reads_in_order(data) || epochs.edited.is_some();
+        let is_upper_bound = !self.setup.reads_in_order(data) || epochs.is_edited();
         // Earlier iterations may have had other rows, or another batch.
         let uncounted = if is_upper_bound { done } else { 0 };
         let iterations = self.setup.last().saturating_sub(uncounted);

@@ -124,7 +124,8 @@ impl Saver<'_> {
                 } else {
                     ""
                 };
-                let order = if self.setup.epochs.get(&data).is_some_and(|epochs| epochs.shares.is_some()) {
+                let has_shares = self.setup.epochs.get(&data).is_some_and(|epochs| epochs.shares.is_some());
+                let order = if has_shares && self.resumed.lacks_task_positions() {
                     "but a task with other rows is shuffled again"
                 } else {
                     "and whether this epoch has used them"

@@ -232,6 +232,11 @@ impl ResumeState {
         (1..versions::RESUME_STATE_WITH_TAILS).contains(&self.format_version)
     }
 
+    /// Whether an earlier release wrote this state, which tells a task's position only as long as its rows stay the same.
+    pub fn lacks_task_positions(&self) -> bool {
+        self.format_version < versions::RESUME_STATE_WITH_TASK_POSITIONS
+    }
+
     /// The number of batches that have been read of a dataset, if each iteration reads one.
     pub fn batches_read(&self, dataset: &str) -> usize {
         self.iteration + self.queues.get(dataset).map_or(0, VecDeque::len)

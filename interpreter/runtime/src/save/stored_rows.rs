@@ -8,8 +8,9 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rlhf_base::save_index::{SaveIndex, damaged};
 use rlhf_plan::job::Job;
+use serde::de::DeserializeOwned;
 
-use crate::data::EditedEpoch;
+use crate::data::{EditedEpoch, TaskShares};
 use crate::fault::{Fault, Result};
 use crate::setup::Setup;
 
@@ -17,12 +18,15 @@ use crate::setup::Setup;
 const DIGESTS: &str = "row-digests.txt";
 /// The [`EditedEpoch`] of each dataset that has one, by name.
 const EDITED_EPOCHS: &str = "edited-epochs.json";
+/// The [`TaskShares`] of a mixture with `mix=`, by the name of its dataset. Since format 10.
+const TASK_SHARES: &str = "task-shares.json";
 
 /// The contents of these files for one save.
 #[derive(Default)]
 pub struct RowRecords {
     digests: BTreeMap<String, Arc<Vec<u64>>>,
     edited_epochs: BTreeMap<String, EditedEpoch>,
+    task_shares: BTreeMap<String, TaskShares>,
 }
 
 impl RowRecords {
@@ -33,6 +37,7 @@ impl RowRecords {
             let name = &setup.graph.data[data.0 as usize].name;
             records.digests.insert(name.clone(), setup.tables[data.0 as usize].identities.clone());
             records.edited_epochs.extend(epochs.edited.clone().map(|edited| (name.clone(), edited)));
+            records.task_shares.extend(epochs.shares.clone().map(|shares| (name.clone(), shares)));
         }
         records
     }
@@ -52,6 +57,9 @@ impl RowRecords {
 
         if !self.edited_epochs.is_empty() {
             index.write(EDITED_EPOCHS, &serde_json::to_string(&self.edited_epochs)?)?;
+        }
+        if !self.task_shares.is_empty() {
+            index.write(TASK_SHARES, &serde_json::to_string(&self.task_shares)?)?;
         }
         Ok(())
     }
@@ -77,11 +85,20 @@ impl StoredRows {
     }
 
     pub fn edited_epoch(&self, dataset: &str) -> Result<Option<EditedEpoch>> {
-        if !self.0.files.contains_key(EDITED_EPOCHS) {
+        self.entry(EDITED_EPOCHS, dataset)
+    }
+
+    pub fn task_shares(&self, dataset: &str) -> Result<Option<TaskShares>> {
+        self.entry(TASK_SHARES, dataset)
+    }
+
+    /// A dataset's entry in a JSON file, if the state has both.
+    fn entry<T: DeserializeOwned>(&self, file: &str, dataset: &str) -> Result<Option<T>> {
+        if !self.0.files.contains_key(file) {
             return Ok(None);
         }
-        let epochs = serde_json::from_str::<BTreeMap<String, EditedEpoch>>(&self.0.read(EDITED_EPOCHS)?);
-        Ok(epochs.map_err(|e| unreadable(EDITED_EPOCHS, e))?.remove(dataset))
+        let entries = serde_json::from_str::<BTreeMap<String, T>>(&self.0.read(file)?);
+        Ok(entries.map_err(|e| unreadable(file, e))?.remove(dataset))
     }
 }
 

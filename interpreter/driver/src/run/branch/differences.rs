@@ -8,7 +8,7 @@ use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::abridged;
 use rlhf_lang::fmt::same_code;
 use rlhf_lang::graph::{Graph, Model, ModelId, ModelKind, NO_DATA, Node, Param, Scope};
-use rlhf_plan::inheritance::{Inheritance, RowReading};
+use rlhf_plan::inheritance::{Inheritance, RowReading, task_shares};
 use rlhf_plan::job::MANIFEST;
 use rlhf_reports::{Input, InputKind};
 use serde::Serialize;
@@ -323,7 +323,15 @@ impl<'a> Comparison<'a> {
 
             self.found.inherited.push(position);
             let reading = RowReading::of(before, former);
-            if reading != RowReading::of(after, id) || self.dependencies().changes_filter([former, id]) {
+            let shares = task_shares(before, former);
+            let has_other_shares = shares != task_shares(after, id);
+            if has_other_shares {
+                self.found.inheritance.former_shares = Some(shares);
+            }
+            if has_other_shares
+                || reading != RowReading::of(after, id)
+                || self.dependencies().changes_filter([former, id])
+            {
                 self.found.inheritance.former_readings.extend(reading.map(|reading| (data.name.clone(), reading)));
             }
         }
