@@ -31,10 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rlhf_base::files;
-use rlhf_data::RowReview;
+use rlhf_data::{Overlaps, RowReview};
 use rlhf_hub::progress::Observer;
-use rlhf_lang::diag::{Code, Diagnostic};
-use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardSource};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardId, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
 use rlhf_workers::process::{UserCode, command_folder};
@@ -139,13 +139,45 @@ impl Session {
     ) -> Vec<Diagnostic> {
         let whole = &*answer_tokenizer::settled(graph, folder, &mut |source| load_cached(&mut self.tokenizers, source));
         self.untried.clear();
-        let mut diagnostics = vec![];
-        for task in whole.by_task() {
-            let mut found = self.check_task([&task, whole], folder, extent, sources, observer);
-            found.retain(|diagnostic| !diagnostics.contains(diagnostic));
-            diagnostics.extend(found);
-        }
+        let tasks = whole.by_task();
+        let by_task =
+            Vec::from_iter(tasks.iter().map(|task| self.check_task([task, whole], folder, extent, sources, observer)));
+        let mut diagnostics = rlhf_data::join_findings(whole, &by_task);
+
+        let allowed = allowed_overlaps(whole, sources);
+        let mut overlaps = self.check_overlaps(whole, &tasks, folder, extent, observer);
+        overlaps.retain(|found| allowed.iter().all(|data| found.span() != Some(whole.data[data.0 as usize].path_span)));
+        diagnostics.extend(allow::silence(overlaps, sources));
         diagnostics
+    }
+
+    /// Compares the held-out rows with the training rows of all `tasks`. A clean result is cached, and then no row is read.
+    fn check_overlaps(
+        &mut self,
+        whole: &Graph,
+        tasks: &[Cow<Graph>],
+        folder: &Path,
+        extent: Extent,
+        observer: &dyn Observer,
+    ) -> Vec<Diagnostic> {
+        let overlaps = Overlaps::new(whole, tasks);
+        if overlaps.datasets().is_empty() {
+            return vec![];
+        }
+
+        let locate = |index: usize| {
+            let task = tasks.iter().find(|task| task.data[index].has_source())?;
+            data_cache::locate(&task.data[index], folder, rule::row_count::extent(task, index, extent)).ok()?
+        };
+        let files = Vec::from_iter((0..whole.data.len()).map(locate));
+        let mut loader = RowLoader::new(&mut self.data_cache, &files);
+        loader.observer = observer;
+
+        let views = Vec::from_iter(tasks.iter().map(|task| View::of(task, folder)));
+        let stamps = loader.stamps();
+        let inputs = tasks.iter().zip(&views).map(|(task, view)| row_rule_inputs(task, view, &stamps, extent));
+        let key = result_cache::key(&("overlaps", Vec::from_iter(inputs)));
+        unless_known_clean(&mut self.cache, key, || rule::overlap::check(overlaps, &views, files.len(), &mut loader))
     }
 
     /// Checks the `graph` of one task. It is the `whole` graph, unless that has a mixture.
@@ -183,12 +215,14 @@ impl Session {
         diagnostics
             .extend(graph.models.iter().filter_map(|model| read_template(model, folder).err().map(|error| *error)));
 
-        let rewards = graph.rewards.iter();
-        let unresolved: Vec<Option<Diagnostic>> = rewards.map(|r| rule::reward::check(r, folder)).collect();
+        let problem = |(id, reward)| {
+            if rule::is_of_other_tasks([graph, whole], id) { None } else { rule::reward::check(reward, folder) }
+        };
+        let unresolved = Vec::from_iter((0..).map(RewardId).zip(&graph.rewards).map(problem));
         let resolved: Vec<bool> = unresolved.iter().map(Option::is_none).collect();
         diagnostics.extend(unresolved.into_iter().flatten());
 
-        diagnostics.extend(rule::environment::check(whole, folder));
+        diagnostics.extend(rule::environment::check([graph, whole], folder));
 
         let mut findings = self.check_tokens(graph, &view, &mut loader, extent);
         findings.extend(self.try_formulas(&view, &mut loader));
@@ -199,10 +233,6 @@ impl Session {
         findings.retain(|finding| seen.insert((finding.code.clone(), finding.message.clone())));
         diagnostics.extend(findings.iter().map(|finding| finding.diagnostic(&view)));
 
-        for data in allowed_overlaps(graph, sources) {
-            let declared = Some(graph.data[data.0 as usize].path_span);
-            diagnostics.retain(|found| found.code != Code::TrainTestOverlap || found.span() != declared);
-        }
         allow::silence(diagnostics, sources)
     }
 
@@ -255,17 +285,8 @@ impl Session {
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
         let stamps = loader.stamps();
-        let Some(key) = result_cache::key(&(row_rule_inputs(graph, view, &stamps, extent), RowReview::params(graph)))
-        else {
-            return without_tokens::check(graph, view, loader, sources);
-        };
-
-        let mut diagnostics = vec![];
-        self.cache.get_or_compute(&key, || {
-            diagnostics = without_tokens::check(graph, view, loader, sources);
-            diagnostics.is_empty().then(Vec::new)
-        });
-        diagnostics
+        let key = result_cache::key(&(row_rule_inputs(graph, view, &stamps, extent), RowReview::params(graph)));
+        unless_known_clean(&mut self.cache, key, || without_tokens::check(graph, view, loader, sources))
     }
 
     /// Runs the rules that need a tokenizer, cached under all their inputs.
@@ -412,6 +433,21 @@ impl Session {
         }
         findings
     }
+}
+
+/// Runs rules, unless the cache knows that they find nothing under this key.
+fn unless_known_clean(
+    cache: &mut ResultCache<Vec<Finding>>,
+    key: Option<String>,
+    check: impl FnOnce() -> Vec<Diagnostic>,
+) -> Vec<Diagnostic> {
+    let Some(key) = key else { return check() };
+    let mut diagnostics = vec![];
+    cache.get_or_compute(&key, || {
+        diagnostics = check();
+        diagnostics.is_empty().then(Vec::new)
+    });
+    diagnostics
 }
 
 /// The cache key of a reward's trial; none for a reward that is not tried.

@@ -80,7 +80,10 @@ pub use identity::matching_rows;
 pub use images::with_images;
 pub use mixture::joined_identities;
 pub use read_error::{Excerpt, ReadError};
-pub use review::{Leak, RowReview, ScopeRows, SeenRows, no_rows_left_help, prompt_columns};
+pub use review::{
+    Leak, Overlaps, RowReview, ScopeRows, SeenRows, in_tasks, join_findings, no_rows_left_help, prompt_columns,
+    task_of_dataset,
+};
 pub use sources::RowSources;
 pub use stream::stream;
 pub use table::{Column, Table};

@@ -75,6 +75,16 @@ fn mixtures_report_each_task() {
 }
 
 #[test]
+fn mixtures_keep_the_position_of_each_task() {
+    assert_script_passes("tests/tasks/mixed_rows.py", "Positions");
+}
+
+#[test]
+fn mixtures_evaluate_on_no_row_that_any_task_trains_on() {
+    assert_script_passes("tests/tasks/mixed_rows.py", "Leaks");
+}
+
+#[test]
 fn mixtures_with_mistakes_are_refused() {
     assert_script_passes("tests/tasks/mixtures.py", "Refusals");
 }

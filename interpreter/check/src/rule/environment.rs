@@ -44,9 +44,10 @@ struct Method {
     has_docstring: bool,
 }
 
-pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
-    let ids = (0..).map(RewardId).zip(&graph.rewards);
-    ids.filter_map(|(id, env)| check_one(env, graph.reads_reward(id), folder)).collect()
+/// `graph` is that of one task, and `whole` that of the run.
+pub fn check([graph, whole]: [&Graph; 2], folder: &Path) -> Vec<Diagnostic> {
+    let own = (0..).map(RewardId).zip(&whole.rewards).filter(|(id, _)| !super::is_of_other_tasks([graph, whole], *id));
+    own.filter_map(|(id, env)| check_one(env, whole.reads_reward(id), folder)).collect()
 }
 
 /// Checks one environment. `reads_rewards` tells whether the program reads its rewards.

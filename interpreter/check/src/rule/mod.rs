@@ -8,6 +8,7 @@ pub mod environment;
 pub mod images;
 pub mod length;
 pub mod nones;
+pub mod overlap;
 pub mod plain_form;
 pub mod python_names;
 pub mod reward;
@@ -22,3 +23,10 @@ pub mod template;
 pub mod tokenizer;
 pub mod turns;
 pub mod unchecked;
+
+use rlhf_lang::graph::{Graph, RewardId};
+
+/// Whether only other tasks of the `whole` run call a reward or an environment, and not the one with this `graph`.
+pub fn is_of_other_tasks([graph, whole]: [&Graph; 2], id: RewardId) -> bool {
+    whole.calls(id) && !graph.calls(id)
+}

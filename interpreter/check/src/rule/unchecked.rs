@@ -51,7 +51,7 @@ pub fn untried([graph, whole]: [&Graph; 2], view: &View, files: &[Option<Files>]
     for (index, reward) in (0..).zip(&graph.rewards) {
         let mut calls = view.scorings.iter().filter(|call| call.reward.0 == index);
         let reason = match reward.source {
-            _ if whole.calls(RewardId(index)) && !graph.calls(RewardId(index)) => continue,
+            _ if super::is_of_other_tasks([graph, whole], RewardId(index)) => continue,
             _ if reward.turns.is_some() => "only a run starts an environment",
             RewardSource::Http { .. } => "a check sends no request to a service",
             _ if *scripts == Scripts::LeaveOut => "scripts are disabled",

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use rlhf_graph::{Data, DataId, Graph, Scope};
 
-use super::SeenRows;
-use super::overlap::{LoadedData, Overlap};
+use super::overlap::{HeldOutRows, LoadedData};
 use crate::held_out::Side;
 use crate::{Extent, Row, Sink, Split, data_files, feed};
 
@@ -38,16 +37,19 @@ pub struct Leak {
 impl Leak {
     /// `None` if no prompt is on both sides, or a file cannot be read.
     pub fn between(held_out: &ScopeRows, trained: &ScopeRows) -> Option<Leak> {
-        let mut overlap = Overlap::new(
-            LoadedData::new(held_out.graph, held_out.scope, held_out.id)?,
-            LoadedData::new(trained.graph, trained.scope, trained.id)?,
-        );
-        held_out.for_each(&mut |row| overlap.observe_held_out(row))?;
-        let is_complete = trained.for_each(&mut |row| overlap.observe_trained(row))?;
+        let train = LoadedData::new(trained.graph, trained.scope, trained.id)?;
+        let mut rows = HeldOutRows::new(LoadedData::new(held_out.graph, held_out.scope, held_out.id)?, &[train.index]);
+        held_out.for_each(&mut |row| rows.observe(row))?;
+        // All training rows count as kept, so their positions do not matter.
+        let is_complete = trained.for_each(&mut |row| {
+            if let Some(opening) = train.opening(row) {
+                rows.compare(&train, 0, row, opening);
+            }
+        })?;
 
-        let leaked = overlap.leaked(&SeenRows { is_complete: true, kept: &[] });
-        let first = overlap.describe(*leaked.first()?);
-        Some(Leak { held_out: overlap.held_out_rows(), leaked: leaked.len(), is_complete, first })
+        let leaked = rows.leaked(|_, _| true);
+        let first = rows.describe(*leaked.first()?);
+        Some(Leak { held_out: rows.count(), leaked: leaked.len(), is_complete, first })
     }
 }
 

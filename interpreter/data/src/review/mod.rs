@@ -11,20 +11,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_graph::{DataId, ExprRef, Graph, NodeKind, Op, Scope};
+use rlhf_graph::{Data, DataId, ExprRef, Graph, NodeKind, Op, Scope};
 
 use crate::{DataFile, Row};
 use compared_texts::ComparedText;
 pub use earlier_training::{Leak, ScopeRows};
 use empty_prompts::EmptyPrompts;
 use label_balance::LabelBalance;
-use overlap::Overlap;
-pub use overlap::no_rows_left_help;
+pub use overlap::{Overlaps, no_rows_left_help, task_of_dataset};
 use repeated_prompts::RepeatedPrompts;
 
-/// Collects what the rules need of each row. The step's `where` is applied afterwards, since it may need a tokenizer.
+/// Collects what the rules about one task need of each row; [`Overlaps`] compares the rows of all tasks. The step's `where` is applied afterwards, since it may need a tokenizer.
 pub struct RowReview<'a> {
-    overlaps: Vec<Overlap<'a>>,
+    data: &'a [Data],
     empty_prompts: Vec<EmptyPrompts<'a>>,
     repeated_prompts: Vec<RepeatedPrompts<'a>>,
     label_balance: Option<LabelBalance<'a>>,
@@ -60,7 +59,7 @@ impl<'a> RowReview<'a> {
     pub fn new(graph: &'a Graph) -> RowReview<'a> {
         let empty_prompts = (0..graph.data.len() as u32).map(|data| EmptyPrompts::new(graph, DataId(data))).collect();
         RowReview {
-            overlaps: Overlap::all(graph),
+            data: &graph.data,
             empty_prompts,
             repeated_prompts: graph.data.iter().map(RepeatedPrompts::new).collect(),
             label_balance: LabelBalance::new(graph),
@@ -70,12 +69,9 @@ impl<'a> RowReview<'a> {
 
     /// Adds the next row of the dataset at an index. Datasets come one after another.
     pub fn observe(&mut self, data: usize, row: &Row) {
-        for overlap in &mut self.overlaps {
-            if data == overlap.train.index {
-                overlap.observe_trained(row);
-            } else if data == overlap.test.index {
-                overlap.observe_held_out(row);
-            }
+        // The datasets of the other tasks have no source in this graph.
+        if !self.data[data].has_source() {
+            return;
         }
         self.empty_prompts[data].observe(row);
         self.repeated_prompts[data].observe(row);
@@ -85,23 +81,37 @@ impl<'a> RowReview<'a> {
 
     /// The findings, given what was `seen` of each dataset.
     pub fn findings(&self, seen: &[SeenRows]) -> Vec<Diagnostic> {
-        let overlaps = self.overlaps.iter().filter_map(|overlap| overlap.finding(seen));
         let empty_prompts = self.empty_prompts.iter().zip(seen).filter_map(|(prompts, seen)| prompts.finding(seen));
-        overlaps
-            .chain(empty_prompts)
+        empty_prompts
             .chain(self.repeated_prompts.iter().filter_map(RepeatedPrompts::error))
             .chain(self.label_balance.as_ref().and_then(|balance| balance.warning(seen)))
             .chain(self.compared_texts.iter().filter_map(|compared| compared.warning(seen)))
             .collect()
     }
+}
 
-    /// The held-out rows whose prompts are trained on, each as its dataset and its position there.
-    pub fn leaked_rows(&self, seen: &[SeenRows]) -> Vec<(DataId, usize)> {
-        let rows = self.overlaps.iter().flat_map(|overlap| {
-            let data = DataId(overlap.test.index as u32);
-            overlap.leaked(&seen[overlap.train.index]).into_iter().map(move |row| (data, row))
-        });
-        rows.collect()
+/// Joins the findings of each graph of [`Graph::by_task`]. A finding names its tasks, unless all tasks have it.
+pub fn join_findings(whole: &Graph, by_task: &[Vec<Diagnostic>]) -> Vec<Diagnostic> {
+    let mut joined = vec![];
+    for (index, findings) in by_task.iter().enumerate() {
+        for finding in findings.iter().filter(|finding| by_task[..index].iter().all(|other| !other.contains(finding))) {
+            let tasks = whole.mixed_tasks().iter().zip(by_task).filter(|(_, other)| other.contains(finding));
+            let mut names = Vec::from_iter(tasks.map(|(task, _)| task.name.as_str()));
+            if names.len() == by_task.len() {
+                names.clear();
+            }
+            joined.push(Diagnostic { message: in_tasks(&names, &finding.message), ..finding.clone() });
+        }
+    }
+    joined
+}
+
+/// A message that begins with the tasks of a mixture that it is about, if there are any.
+pub fn in_tasks(tasks: &[&str], message: &str) -> String {
+    match tasks {
+        [] => message.into(),
+        [task] => format!("task `{task}`: {message}"),
+        _ => format!("tasks `{}`: {message}", tasks.join("`, `")),
     }
 }
 

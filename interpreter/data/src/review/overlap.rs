@@ -1,12 +1,13 @@
-//! M118: train/test contamination, held-out rows whose prompt is trained on.
+//! M118: train/test contamination, held-out rows whose prompt is trained on. In a mixture, any task may be the one that trains on it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_graph::diag::{Code, Diagnostic};
-use rlhf_graph::{Column, Data, DataId, ExprRef, Graph, NodeKind, Op, Scope};
+use rlhf_graph::{Column, Data, DataFormat, DataId, Elem, ExprRef, Graph, MixedTask, NodeKind, Op, Scope};
 use twox_hash::XxHash64;
 
-use super::{Place, SeenRows, columns_read};
+use super::{Place, SeenRows, columns_read, in_tasks};
 use crate::{Row, prompt_key};
 
 /// An opening that more held-out conversations share is a greeting, and not their question.
@@ -37,16 +38,23 @@ struct Opening {
     has_later_questions: bool,
 }
 
-/// An evaluation's dataset and one that is trained on.
-pub(super) struct Overlap<'a> {
-    pub test: LoadedData<'a>,
-    pub train: LoadedData<'a>,
+/// The comparison of all held-out rows of a run with all its training rows. It must see the held-out rows first.
+pub struct Overlaps<'a> {
+    tasks: &'a [MixedTask],
+    trained: Vec<LoadedData<'a>>,
+    /// The number of rows seen so far of each of `trained`.
+    trained_counts: Vec<usize>,
+    held_out: Vec<HeldOutRows<'a>>,
+}
+
+/// The rows of an evaluation's dataset, and the training rows that have their prompts.
+pub(super) struct HeldOutRows<'a> {
+    test: LoadedData<'a>,
     /// The key is `None` if the row has no prompt.
-    held_out: Vec<(Option<RowKey>, Place)>,
+    rows: Vec<(Option<RowKey>, Place)>,
     openings: BTreeMap<u64, Opening>,
-    /// The position and the key of each training row; only of the leaked ones if the held-out rows came first.
-    trained: Vec<(usize, RowKey)>,
-    trained_count: usize,
+    /// The position and the key of each such training row, by the index of each dataset that is compared.
+    matches: BTreeMap<usize, Vec<(usize, RowKey)>>,
 }
 
 impl<'a> LoadedData<'a> {
@@ -78,7 +86,15 @@ impl<'a> LoadedData<'a> {
         (!questions.is_empty()).then_some(LoadedData { index: id.0 as usize, data, questions, used })
     }
 
-    fn opening(&self, row: &Row) -> Option<u64> {
+    /// Whether its prompts are made of numbers alone, such as seeds or operands, which mean something else in another task.
+    fn has_only_numbers(&self) -> bool {
+        let is_number = |column: &&Column| {
+            matches!(column.elem, Elem::Int | Elem::Float | Elem::Bool | Elem::IntList | Elem::FloatList)
+        };
+        self.data.format == DataFormat::Range || self.questions.iter().all(is_number)
+    }
+
+    pub fn opening(&self, row: &Row) -> Option<u64> {
         let has_prompt = prompt_key::cells(row, self.questions.iter().copied()).count() == self.questions.len();
         let content = prompt_key::opening(self.data, row, self.questions.iter().copied(), Some("system"))
             .filter(|_| has_prompt)?;
@@ -93,102 +109,154 @@ impl<'a> LoadedData<'a> {
     }
 }
 
-impl<'a> Overlap<'a> {
-    /// Pairs each evaluation's dataset with those of the step. If both read one file, the compiler reports it instead.
-    pub fn all(graph: &'a Graph) -> Vec<Overlap<'a>> {
-        let mut pairs: Vec<Overlap> = vec![];
-        if graph.kinds().all(|kind| kind.changes().is_none()) {
-            return pairs;
-        }
-        for scope in (0..graph.evals.len() as u32).map(Scope::Eval) {
-            for (test, ..) in graph.loads(scope) {
-                for (train, ..) in graph.loads(Scope::Step) {
-                    let sides = LoadedData::new(graph, scope, test).zip(LoadedData::new(graph, Scope::Step, train));
-                    let Some((test, train)) = sides else { continue };
-                    let is_known =
-                        pairs.iter().any(|pair| pair.test.index == test.index && pair.train.index == train.index);
-                    if !is_known && !is_same_file(test.data, train.data) {
-                        pairs.push(Overlap::new(test, train));
-                    }
+impl<'a> Overlaps<'a> {
+    /// `tasks` are the graphs of [`Graph::by_task`].
+    pub fn new(whole: &'a Graph, tasks: &'a [Cow<Graph>]) -> Overlaps<'a> {
+        let mut trained = BTreeMap::new();
+        let mut tests = BTreeMap::new();
+        for graph in tasks.iter().filter(|graph| graph.kinds().any(|kind| kind.changes().is_some())) {
+            for scope in (0..graph.evals.len() as u32).map(Scope::Eval).chain([Scope::Step]) {
+                let side = if scope == Scope::Step { &mut trained } else { &mut tests };
+                for loaded in graph.loads(scope).filter_map(|(data, ..)| LoadedData::new(graph, scope, data)) {
+                    side.entry(loaded.index).or_insert(loaded);
                 }
             }
         }
-        pairs
+
+        let with_compared = |test: LoadedData<'a>| {
+            let compared = trained.values().filter(|train| is_compared(whole, &test, train));
+            let compared = Vec::from_iter(compared.map(|train| train.index));
+            (!compared.is_empty()).then(|| HeldOutRows::new(test, &compared))
+        };
+        let held_out = Vec::from_iter(tests.into_values().filter_map(with_compared));
+        trained.retain(|index, _| held_out.iter().any(|rows| rows.matches.contains_key(index)));
+        Overlaps {
+            tasks: whole.mixed_tasks(),
+            trained_counts: vec![0; trained.len()],
+            trained: trained.into_values().collect(),
+            held_out,
+        }
     }
 
-    pub fn new(test: LoadedData<'a>, train: LoadedData<'a>) -> Overlap<'a> {
-        Overlap { test, train, held_out: vec![], openings: BTreeMap::new(), trained: vec![], trained_count: 0 }
+    /// The indices of the datasets that are compared, in the order in which to observe them.
+    pub fn datasets(&self) -> Vec<usize> {
+        let trained = Vec::from_iter(self.trained.iter().map(|train| train.index));
+        let held_out = self.held_out.iter().map(|rows| rows.test.index).filter(|index| !trained.contains(index));
+        held_out.chain(trained.iter().copied()).collect()
     }
 
-    pub fn observe_held_out(&mut self, row: &Row) {
+    /// Adds the next row of the dataset at an index.
+    pub fn observe(&mut self, data: usize, row: &Row) {
+        self.held_out.iter_mut().filter(|rows| rows.test.index == data).for_each(|rows| rows.observe(row));
+
+        let Some(side) = self.trained.iter().position(|train| train.index == data) else { return };
+        let train = &self.trained[side];
+        if let Some(opening) = train.opening(row) {
+            let position = self.trained_counts[side];
+            self.held_out.iter_mut().for_each(|rows| rows.compare(train, position, row, opening));
+        }
+        self.trained_counts[side] += 1;
+    }
+
+    /// The held-out rows whose prompts are trained on, each as its dataset and its position there.
+    pub fn leaked_rows(&self, seen: &[SeenRows]) -> Vec<(DataId, usize)> {
+        let of_dataset = |rows: &HeldOutRows| {
+            let data = DataId(rows.test.index as u32);
+            rows.leaked(|train, row| seen[train].keeps(row)).into_iter().map(move |row| (data, row))
+        };
+        self.held_out.iter().flat_map(of_dataset).collect()
+    }
+
+    /// For each held-out dataset, a hint that a run leaves some rows out, or an error if that would be all of them.
+    pub fn findings(&self, seen: &[SeenRows]) -> Vec<Diagnostic> {
+        self.held_out.iter().filter_map(|rows| self.finding(rows, seen)).collect()
+    }
+
+    fn finding(&self, rows: &HeldOutRows, seen: &[SeenRows]) -> Option<Diagnostic> {
+        let leaked = rows.leaked(|train, row| seen[train].keeps(row));
+        let first = rows.describe(*leaked.first()?);
+        let has_leaked = |source: &&LoadedData| {
+            !rows.leaked(|train, row| train == source.index && seen[train].keeps(row)).is_empty()
+        };
+        let sources = Vec::from_iter(self.trained.iter().filter(has_leaked));
+
+        let test = rows.test.data;
+        let is_complete = seen[rows.test.index].is_complete;
+        let bound = if rows.matches.keys().all(|train| seen[*train].is_complete) { "" } else { "at least " };
+        let qualifier = if is_complete { "" } else { "the first " };
+        let file = |data: &Data| match &data.split {
+            Some(split) => format!("`{}:{split}`", data.path),
+            None => format!("`{}`", data.path),
+        };
+        let with_task = |source: &&LoadedData| match task_of_dataset(self.tasks, source.index) {
+            Some(task) => format!("{} of the task `{task}`", file(source.data)),
+            None => file(source.data),
+        };
+        let message = format!(
+            "{bound}{} of {qualifier}{} held-out rows ({}) have a prompt that is also in the training data ({})",
+            leaked.len(),
+            rows.count(),
+            file(test),
+            Vec::from_iter(sources.iter().map(with_task)).join(", ")
+        );
+        let message = in_tasks(task_of_dataset(self.tasks, rows.test.index).as_slice(), &message);
+
+        let finding = if is_complete && leaked.len() == rows.count() {
+            Diagnostic::error(Code::TrainTestOverlap, test.path_span, message).help(no_rows_left_help(test))
+        } else {
+            let help = format!("a run leaves them out of its evaluations; the first is {first}");
+            Diagnostic::hint(Code::TrainTestOverlap, test.path_span, message).help(help)
+        };
+        Some(sources.iter().fold(finding, |finding, source| finding.label(source.data.path_span, "trained on")))
+    }
+}
+
+impl<'a> HeldOutRows<'a> {
+    /// `compared` has the indices of the training datasets to compare with.
+    pub fn new(test: LoadedData<'a>, compared: &[usize]) -> HeldOutRows<'a> {
+        let matches = compared.iter().map(|train| (*train, vec![])).collect();
+        HeldOutRows { test, rows: vec![], openings: BTreeMap::new(), matches }
+    }
+
+    pub fn observe(&mut self, row: &Row) {
         let key = self.test.opening(row).map(|opening| self.test.key(row, opening));
         if let Some(key) = key {
             let opening = self.openings.entry(key.opening).or_default();
             opening.rests.insert(key.rest);
             opening.has_later_questions |= key.has_later_questions;
         }
-        self.held_out.push((key, Place::of(row)));
+        self.rows.push((key, Place::of(row)));
     }
 
-    pub fn observe_trained(&mut self, row: &Row) {
-        let are_held_out_unknown = self.held_out.is_empty();
-        if let Some(opening) = self.train.opening(row)
-            && (are_held_out_unknown || self.openings.contains_key(&opening))
+    /// Keeps the training row at a `position` if it has the prompt of a held-out row.
+    pub fn compare(&mut self, train: &LoadedData, position: usize, row: &Row, opening: u64) {
+        let Some(held_out) = self.openings.get(&opening) else { return };
+        let key = train.key(row, opening);
+        if (!self.is_shared(opening) || held_out.rests.contains(&key.rest))
+            && let Some(matches) = self.matches.get_mut(&train.index)
         {
-            let key = self.train.key(row, opening);
-            if are_held_out_unknown || !self.is_shared(opening) || self.openings[&opening].rests.contains(&key.rest) {
-                self.trained.push((self.trained_count, key));
-            }
+            matches.push((position, key));
         }
-        self.trained_count += 1;
     }
 
-    pub fn held_out_rows(&self) -> usize {
-        self.held_out.len()
+    pub fn count(&self) -> usize {
+        self.rows.len()
     }
 
-    /// The positions of the held-out rows whose prompt is that of a training row which is kept.
-    pub fn leaked(&self, training: &SeenRows) -> Vec<usize> {
+    /// The positions of the rows whose prompt is that of a training row which is kept. `keeps` takes its dataset and its position.
+    pub fn leaked(&self, keeps: impl Fn(usize, usize) -> bool) -> Vec<usize> {
         let compared = |key: &RowKey| if self.is_shared(key.opening) { key.rest } else { key.opening };
-        let kept = self.trained.iter().filter(|(row, _)| training.keeps(*row));
-        let trained = BTreeSet::from_iter(kept.map(|(_, key)| compared(key)));
-        let is_leaked = |row: &usize| self.held_out[*row].0.is_some_and(|key| trained.contains(&compared(&key)));
-        (0..self.held_out.len()).filter(is_leaked).collect()
+        let mut trained = BTreeSet::new();
+        for (train, matches) in &self.matches {
+            trained.extend(matches.iter().filter(|(row, _)| keeps(*train, *row)).map(|(_, key)| compared(key)));
+        }
+        let is_leaked = |row: &usize| self.rows[*row].0.is_some_and(|key| trained.contains(&compared(&key)));
+        (0..self.rows.len()).filter(is_leaked).collect()
     }
 
-    /// The place of a held-out row in its file, for messages.
+    /// The place of a row in its file, for messages.
     pub fn describe(&self, row: usize) -> String {
-        self.held_out[row].1.describe(&self.test.data.path)
-    }
-
-    /// A hint that a run leaves some held-out rows out, or an error if that would be all of them.
-    pub fn finding(&self, seen: &[SeenRows]) -> Option<Diagnostic> {
-        let leaked = self.leaked(&seen[self.train.index]);
-        let first = self.describe(*leaked.first()?);
-
-        let test = self.test.data;
-        let train = self.train.data;
-        let bound = if seen[self.train.index].is_complete { "" } else { "at least " };
-        let qualifier = if seen[self.test.index].is_complete { "" } else { "the first " };
-        let with_split = |data: &Data| match &data.split {
-            Some(split) => format!("{}:{split}", data.path),
-            None => data.path.clone(),
-        };
-        let message = format!(
-            "{bound}{} of {qualifier}{} held-out rows (`{}`) have a prompt that is also in the training data (`{}`)",
-            leaked.len(),
-            self.held_out.len(),
-            with_split(test),
-            with_split(train)
-        );
-
-        let finding = if seen[self.test.index].is_complete && leaked.len() == self.held_out.len() {
-            Diagnostic::error(Code::TrainTestOverlap, test.path_span, message).help(no_rows_left_help(test))
-        } else {
-            let help = format!("a run leaves them out of its evaluations; the first is {first}");
-            Diagnostic::hint(Code::TrainTestOverlap, test.path_span, message).help(help)
-        };
-        Some(finding.label(train.path_span, "trained on"))
+        self.rows[row].1.describe(&self.test.data.path)
     }
 
     /// Whether an opening does not identify a problem: it is a greeting, or the prompt of all held-out rows.
@@ -200,8 +268,22 @@ impl<'a> Overlap<'a> {
     }
 }
 
-fn is_same_file(a: &Data, b: &Data) -> bool {
-    (&a.path, &a.split, &a.config) == (&b.path, &b.split, &b.config)
+/// Whether the rows of two datasets have to be compared.
+fn is_compared(whole: &Graph, test: &LoadedData, train: &LoadedData) -> bool {
+    if task_of_dataset(whole.mixed_tasks(), test.index) != task_of_dataset(whole.mixed_tasks(), train.index) {
+        return !test.has_only_numbers() && !train.has_only_numbers();
+    }
+
+    // A held-out share of a file has none of its other prompts. If the whole file is on both sides, the compiler reports that,
+    // but it does not see the files of a mixture.
+    let file = |data: &Data| (data.path.clone(), data.split.clone(), data.config.clone());
+    let is_share = test.data.options.part.is_some_and(|part| train.data.options.part == Some(part.complement()));
+    file(test.data) != file(train.data) || (!is_share && whole.mixture.is_some())
+}
+
+/// The name of the task of a mixture that declares the dataset at an index.
+pub fn task_of_dataset(tasks: &[MixedTask], data: usize) -> Option<&str> {
+    tasks.iter().find(|task| task.data.contains(&data)).map(|task| task.name.as_str())
 }
 
 /// The ways out if the run trains on all prompts of a held-out dataset.

@@ -103,3 +103,76 @@ fn diagnostic_messages_are_short_and_specific() {
         .collect();
     insta::assert_snapshot!(messages.join("\n"));
 }
+
+/// Writes an example as a task in a folder of this `name`, and returns the rest of its program, which imports from that task.
+fn write_as_task(folder: &Folder, name: &str, example: &[Block]) -> String {
+    let (files, programs): (Vec<_>, Vec<_>) = example.iter().partition(|(info, _)| info.contains(' '));
+    for (info, text) in files {
+        let (_, file) = info.split_once(' ').expect("it has a name");
+        // The files in folders are those of models, which all tasks share. The failing example is written last.
+        folder.write(&if file.contains('/') { file.into() } else { format!("{name}/{file}") }, text);
+    }
+
+    let is_declaration = |line: &&str| ["data ", "reward ", "env "].iter().any(|word| line.starts_with(word));
+    let (mut task, program): (Vec<_>, Vec<_>) = programs[0].1.lines().partition(is_declaration);
+    let mut imports = vec!["rows"];
+    for line in &task {
+        let columns = line.strip_prefix("data ").and_then(|line| line.rsplit_once('{')).map(|(_, columns)| columns);
+        imports
+            .extend(columns.into_iter().flat_map(|list| list.split(',')).filter_map(|column| column.split(':').next()));
+        imports.extend(line.strip_prefix("reward ").and_then(|line| line.split('(').next()));
+    }
+    if task.iter().any(|line| line.starts_with("env ")) {
+        task.extend(["fn prompt() = chat(question)", "fn sampling() = { with: game() }"]);
+        imports.push("prompt");
+    }
+    folder.write(&format!("{name}/{name}.rlhf"), &task.join("\n"));
+
+    let program = program.join("\n").replace("chat(question), with: game()", "prompt");
+    imports.retain(|name| program.contains(name.trim()));
+    format!("use task.sums {{ {} }}\n{program}\n", imports.join(","))
+}
+
+#[test]
+fn diagnostic_pages_fail_beside_a_healthy_task_and_name_theirs() {
+    let mut mismatches = vec![];
+    // The rows of all tasks fill a batch together, so D314 is about no single one.
+    for rule in RULES.iter().filter(|rule| rule.code.starts_with('D') && rule.code != "D314") {
+        let failing = blocks(rule.page, "Fails");
+        let mut passing = blocks(rule.page, "Passes");
+        if failing.is_empty() {
+            continue;
+        }
+        passing.retain(|(info, _)| !info.contains('/'));
+        let folder = Folder::new();
+        write_as_task(&folder, "healthy", &passing);
+        let text = write_as_task(&folder, "example", &failing);
+
+        let found_with = |tasks: &[&str]| {
+            let list = Vec::from_iter(tasks.iter().map(|task| format!("{task}/{task}.rlhf"))).join(",");
+            let mut program = Program::from_text("p.rlhf", &text, folder.path());
+            program.params.push(("task".into(), list));
+            let options = CheckOptions { trust: Trust::All, ..CheckOptions::default() };
+            let diagnostics = rlhf_driver::check(&program, &options).expect("valid options").diagnostics;
+            Vec::from_iter(diagnostics.into_iter().map(|found| format!("{} {}", found.code, found.message)))
+        };
+
+        // A remedy that changes the columns does not fit the failing program. Then both tasks are the failing one.
+        if found_with(&["healthy"]).iter().any(|found| found.starts_with('E')) {
+            write_as_task(&folder, "healthy", &failing);
+        }
+
+        // If the program or the model is at fault, both tasks have the diagnostic, and it need not name them.
+        let is_of_task = !found_with(&["healthy"]).iter().any(|found| found.starts_with(rule.code));
+        let expected = format!("{} {}", rule.code, if is_of_task { "task `example`: " } else { "" });
+        for tasks in [["example", "healthy"], ["healthy", "example"]] {
+            let found = found_with(&tasks);
+            let blames_healthy =
+                is_of_task && found.iter().any(|found| found.contains(&expected.replace("example", "healthy")));
+            if blames_healthy || !found.iter().any(|found| found.starts_with(&expected)) {
+                mismatches.push((expected.clone(), tasks, found));
+            }
+        }
+    }
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
+}

@@ -31,9 +31,11 @@ impl Setup<'_> {
             }
             self.leaked_rows.remove(&data);
 
+            let task = rlhf_data::task_of_dataset(self.graph.mixed_tasks(), data.0 as usize);
             let data = &self.graph.data[data.0 as usize];
             let message =
                 format!("all held-out rows (`{}`) have a prompt that is also in the training data", data.path);
+            let message = rlhf_data::in_tasks(task.as_slice(), &message);
             let fault = Fault::code(Code::TrainTestOverlap, message).at(data.path_span);
             // A stored run must resume, and its command cannot name other rows. Its summary repeats the warning.
             if !self.continues_run() {

@@ -1,11 +1,12 @@
 //! Prepares the rows of a run: reads, validates and splits them, applies the step's filter, and only then counts them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rlhf_comm::Group;
-use rlhf_data::{Row, RowReview, SeenRows, Table};
+use rlhf_data::{Overlaps, Row, RowReview, SeenRows, Table};
 use rlhf_graph::diag::Code;
 use rlhf_graph::{DataId, Graph, RowOrder, Schedule, Scope};
 use rlhf_plan::inheritance::{RowReading, task_shares};
@@ -47,11 +48,26 @@ impl ProgressLines {
 /// The identities of rows as the resumed state would have computed them, for the datasets whose rewards read other columns now.
 pub(super) type FormerIdentities = BTreeMap<DataId, Vec<u64>>;
 
-/// Reads all datasets, and shows their rows to the `reviews`, of which a mixture has one for each task.
+/// The rules that see all rows of a run: those about each task, and the comparison of held-out and training rows.
+pub(super) struct RunReview<'a> {
+    tasks: Vec<RowReview<'a>>,
+    overlaps: Overlaps<'a>,
+}
+
+impl<'a> RunReview<'a> {
+    pub fn new(whole: &'a Graph, tasks: &'a [Cow<Graph>]) -> RunReview<'a> {
+        RunReview {
+            tasks: tasks.iter().map(|task| RowReview::new(task)).collect(),
+            overlaps: Overlaps::new(whole, tasks),
+        }
+    }
+}
+
+/// Reads all datasets, and shows their rows to the `review` if this rank has one.
 pub(super) fn read_tables(
     job: &Job,
     resumed: &ResumeState,
-    reviews: &mut [RowReview],
+    review: &mut Option<RunReview>,
 ) -> Result<(Vec<Table>, FormerIdentities)> {
     // With the held-out rows first, the review needs no memory for a training row.
     let mut datasets = Vec::from_iter(job.graph.data.iter().enumerate());
@@ -72,9 +88,11 @@ pub(super) fn read_tables(
             if has_other_columns {
                 former_identities.entry(DataId(index as u32)).or_default().push(row.identity(data, former_columns));
             }
-            reviews.iter_mut().for_each(|review| review.observe(index, row));
+            let Some(review) = review.as_mut() else { return };
+            review.tasks.iter_mut().for_each(|task| task.observe(index, row));
+            review.overlaps.observe(index, row);
             rows += 1;
-            if !reviews.is_empty() && rows.is_multiple_of(CLOCK_ROWS) {
+            if rows.is_multiple_of(CLOCK_ROWS) {
                 progress.update(|| format!("reading `{}`: {rows} so far", data.name));
             }
         };
@@ -268,13 +286,16 @@ impl Setup<'_> {
     }
 
     /// Reports the findings about all rows, on rank 0. Returns the held-out rows whose prompts are trained on.
-    pub fn review_rows(&self, reviews: &[RowReview]) -> Result<Vec<(DataId, usize)>> {
-        let findings = |seen: &[SeenRows]| Vec::from_iter(reviews.iter().flat_map(|review| review.findings(seen)));
+    pub(super) fn review_rows(&self, review: &RunReview) -> Result<Vec<(DataId, usize)>> {
+        let findings = |seen: &[SeenRows]| {
+            rlhf_data::join_findings(self.graph, &Vec::from_iter(review.tasks.iter().map(|task| task.findings(seen))))
+        };
         let mask = |data| self.epochs.get(&DataId(data)).map_or(vec![], |epochs| epochs.filter.mask().to_vec());
         let mut masks = Vec::from_iter((0..self.tables.len() as u32).map(mask));
 
         // A filter that is not prepared may leave out just the rows in question.
-        if !findings(&self.seen_rows(&masks)).is_empty() {
+        let unfiltered = self.seen_rows(&masks);
+        if !findings(&unfiltered).is_empty() || !review.overlaps.leaked_rows(&unfiltered).is_empty() {
             for (data, axis, condition) in self.graph.loads(Scope::Step) {
                 let mask = &mut masks[data.0 as usize];
                 if let Some(condition) = condition.filter(|_| mask.is_empty()) {
@@ -284,13 +305,13 @@ impl Setup<'_> {
         }
 
         let seen = self.seen_rows(&masks);
-        for finding in findings(&seen).into_iter().filter(|finding| finding.code != Code::TrainTestOverlap) {
+        for finding in findings(&seen) {
             if let Some(warning) = self.refuse_or_warn(Box::new(finding).into())? {
                 self.warn(warning);
             }
         }
         self.warn_of_distorted_share();
-        Ok(reviews.iter().flat_map(|review| review.leaked_rows(&seen)).collect())
+        Ok(review.overlaps.leaked_rows(&seen))
     }
 
     /// The rows that the step may take, by dataset. The tasks of a mixture get their parts of its mask.

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_data::RowReview;
 use rlhf_graph::{DataId, ExprRef, ModelId, NodeId, NodeKind, Scope};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::RankProgram;
@@ -16,7 +15,7 @@ use super::Rank;
 use super::call_tokens::TokenTally;
 use super::gpu_usage::GpuUsage;
 use super::ledger::Ledger;
-use super::row_preparation::read_tables;
+use super::row_preparation::{RunReview, read_tables};
 use super::schedule::Schedule;
 use crate::expr::values_read;
 use crate::fault::{Fault, Result};
@@ -82,16 +81,16 @@ impl<'a> Rank<'a> {
         rlhf_workers::reward::LAUNCH_ID.get_or_init(|| writers.token);
         let mut rewards = StartingRewards::new(job, world.rank());
 
-        let reviewed = if world.rank() == 0 { job.graph.by_task() } else { vec![] };
-        let mut reviews = Vec::from_iter(reviewed.iter().map(|task| RowReview::new(task)));
-        let (tables, former_identities) = read_tables(job, &resumed, &mut reviews)?;
+        let tasks = if world.rank() == 0 { job.graph.by_task() } else { vec![] };
+        let mut review = (world.rank() == 0).then(|| RunReview::new(&job.graph, &tasks));
+        let (tables, former_identities) = read_tables(job, &resumed, &mut review)?;
         let mut setup = Setup::load(job, program, world.size(), device, template_time, tables)?;
         setup.branched_after = resumed.inheritance.as_ref().map(|_| resumed.iteration);
         setup.anew.clone_from(&resumed.anew);
         // Fake peers would do none of the work.
         let real_ranks = all_ranks.filter(|_| job.only_rank.is_none());
         setup.prepare_rows(&resumed, former_identities, real_ranks.as_deref())?;
-        let mut leaked = if reviews.is_empty() { vec![] } else { setup.review_rows(&reviews)? };
+        let mut leaked = review.map_or(Ok(vec![]), |review| setup.review_rows(&review))?;
         if let Some(ranks) = real_ranks.as_deref().filter(|_| !job.graph.evals.is_empty()) {
             leaked = broadcast_json(ranks, leaked)?;
         }
