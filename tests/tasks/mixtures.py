@@ -11,6 +11,7 @@ from pathlib import Path
 
 import rlhf
 from compare import read_lines
+from progress import REWARDS
 from runs import ALGORITHMS, HAVE_A_TASK_PARAM, NEED_OTHER_ROWS, ROOT, TWO_TEACHERS, Scene, command, weights, write_rows
 
 LETTERS = """
@@ -284,7 +285,9 @@ class Summaries(Tasks):
         words = ["task=up.rlhf,down.rlhf", "score=follow.py:follow", "held=0.5", "limit=2", *SETTINGS, "steps=2"]
         code, output = command("run", "grpo", *words, "--out=run")
         self.assertEqual(code, 0, output)
-        self.assertRegex(output, r"change +-.* in down.held_reward .*\n *change +\+.* in up.held_reward ")
+        self.assertRegex(
+            output, r"iterations in .*\n +task +trained .*\n +down .* held_reward .* -.*\n +up .* \+.* 30\n"
+        )
         self.assertRegex(
             output, r"worse +the task `down` got worse: down.held_reward has changed by -[\d.]+ ± [\d.]+\n"
         )
@@ -293,16 +296,60 @@ class Summaries(Tasks):
 
         self.assertEqual(command("report", "run")[0], 0)
         page = Path("run/report.html").read_text()
-        self.assertRegex(page, r"(?s)By task.*<bdi>down</bdi>.*<bdi>up</bdi>")
+        self.assertRegex(page, r'(?s)</header>\s*<div class="tasks">.*>down</td>.*>up</td>.*</table>')
         self.assertIn("got worse", page)
 
-    def test_run_warns_of_a_task_whose_score_never_varies(self):
+    def test_table_has_the_share_that_was_trained(self) -> None:
+        # Dynamic sampling drops the groups of `words`, whose rewards are all equal.
         Path("words/words.rlhf").write_text(WORDS.replace("% 3", "< 0"))
-        tasks = "task=letters/letters.rlhf,words/words.rlhf"
-        code, output = command("run", "grpo", tasks, "mix=1,1", "base=./model", "steps=8", "--out=run")
+        words = ["dapo", "task=letters/letters.rlhf,words/words.rlhf", "mix=1,1", *SETTINGS, "steps=2", "held=none"]
+        for ranks in (1, 2):
+            code, output = command("run", *words, f"--ranks={ranks}", "--no-save", f"--out=run-{ranks}")
+            self.assertEqual(code, 0, output)
+            self.assertRegex(output, r"task +mix +trained .*\n +letters +50 % +100 % .*\n +words +50 % +0 % ")
+            self.assertEqual({step["words.trained_share"] for step in rlhf.load_run(f"run-{ranks}").metrics}, {0})
+
+    def test_summary_of_twenty_tasks_has_one_line_for_each(self) -> None:
+        for task in range(20):
+            write_rows(f"t{task}.jsonl", [{"prompt": f"{task} {row}"} for row in range(8)])
+            Path(f"t{task}.rlhf").write_text(
+                f'data rows = jsonl("t{task}.jsonl") {{ prompt: text }}\nfn prompt() = chat(prompt)\n'
+                "fn score(roll: rollout) = chars(roll.text)\n"
+            )
+        tasks = "task=" + ",".join(f"t{task}.rlhf" for task in range(20))
+        code, output = command(
+            "run", "grpo", tasks, "held=0.5", "limit=2", *SETTINGS, "steps=2", "--no-save", "--out=run"
+        )
         self.assertEqual(code, 0, output)
-        self.assertIn("`words.score`", output)
-        self.assertNotIn("`letters.score`", output)
+
+        summary = output[output.index("2 iterations in") :]
+        self.assertLess(len(summary.splitlines()), 45, summary)
+        self.assertEqual(summary.count("too few prompts"), 1, summary)
+
+
+class Warnings(Tasks):
+    def test_each_concern_names_its_task_wherever_that_stands(self) -> None:
+        Path("rewards.py").write_text(REWARDS)
+        write_rows("labels.jsonl", [{"prompt": f"is {row} late?", "answer": "yn"[row % 2]} for row in range(80)])
+        Path("labels.rlhf").write_text('data rows = jsonl("labels.jsonl") { prompt: text, answer: text }\n')
+        examples = {
+            "R405": ["labels.score=rewards.py:never"],
+            "R416": ["labels.score=rewards.py:never,rewards.py:checksum"],
+            "R432": ["labels.score=rewards.py:inflating", "labels.measure=rewards.py:exact", "labels.held=0.4"],
+        }
+
+        for expected, settings in examples.items():
+            for index, tasks in enumerate(["labels.rlhf,letters/letters.rlhf", "letters/letters.rlhf,labels.rlhf"]):
+                with self.subTest(expected, tasks=tasks):
+                    out = f"{expected}-{index}"
+                    words = [f"task={tasks}", "mix=1,1", "base=./model", "batch=4", "limit=2", "steps=6", *settings]
+                    code, output = command("run", "grpo", *words, "--no-save", "--threads=1", f"--out={out}")
+                    self.assertEqual(code, 0, output)
+
+                    found = [line for line in read_lines(Path(out, "diagnostics.jsonl")) if "task" in line]
+                    self.assertEqual([(line["code"], line["task"]) for line in found], [(expected, "labels")], output)
+                    self.assertRegex(output, f"\n +labels .* {expected}\n")
+                    self.assertRegex(output, f"warning +{expected} after iteration .: task `labels`: ")
 
 
 class Refusals(Tasks):

@@ -81,6 +81,20 @@ pub fn escape(text: &str) -> Cow<'_, str> {
     Cow::Owned(chars.collect())
 }
 
+/// Formats rows with their columns aligned at the left.
+pub fn aligned(rows: &[Vec<String>]) -> String {
+    let cells = |column: usize| rows.iter().filter_map(move |row| row.get(column));
+    let width = |column| cells(column).map(|cell| console::measure_text_width(cell)).max();
+    let widths: Vec<usize> = (0..).map_while(width).collect();
+
+    let line = |row: &Vec<String>| {
+        let cells = row.iter().zip(&widths);
+        let cells = cells.map(|(cell, width)| console::pad_str(cell, *width, console::Alignment::Left, None));
+        format!("{}\n", Vec::from_iter(cells).join("   ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             let step = iteration.checked_sub(1).map(|index| guard.after_iteration(&metrics.steps[index]));
             let evaluated = metrics.evals.iter().find(|report| report.iteration == iteration);
             let evaluation = evaluated.map(|report| guard.after_evaluation(report, read));
-            concerns.extend(step.into_iter().chain(evaluation).flatten().map(|concern| (iteration, concern)));
+            concerns.extend(step.into_iter().chain(evaluation).flatten().map(|found| (iteration, found.concern)));
         }
         let seconds = start.elapsed().as_secs_f64();
 

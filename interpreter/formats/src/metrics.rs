@@ -12,6 +12,12 @@ pub const FAILED: &str = "failed";
 pub const STANDARD_ERROR: &str = "standard_error";
 const HELD_REWARD: &str = "held_reward";
 
+/// The metric `TASK.reward` of a mixture, and the metric of each source: the mean reward of its responses.
+pub const TASK_REWARD: &str = "reward";
+
+/// The metric `TASK.trained_share` of a mixture: the task's share of the rows that an iteration has trained on.
+pub const TRAINED_SHARE: &str = "trained_share";
+
 /// The `NAME` of a metric `NAME/failed`.
 pub fn failing_reward(metric: &str) -> Option<&str> {
     metric.strip_suffix(FAILED)?.strip_suffix('/')
@@ -69,7 +75,7 @@ pub struct Report {
     /// The arithmetic of the step's `sampling`, `scoring` and `training`. Absent in evaluations.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub flops: IndexMap<String, Flops>,
-    /// The rewards that training reads, by `generate` call. Absent in evaluations.
+    /// The rewards that training reads, by `generate` call; in a mixture as `TASK.call`. Absent in evaluations.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub rewards: IndexMap<String, RewardSpread>,
     /// The scores of each external reward and environment of the step. Absent in evaluations.

@@ -28,7 +28,9 @@ use crate::placement::Placement;
 
 // The parts of the protocol that hold nothing of a plan.
 pub use rlhf_formats::device::DeviceType;
-pub use rlhf_formats::metrics::{FAILED, Flops, MetricsLine, Report, STANDARD_ERROR, failing_reward, is_shown};
+pub use rlhf_formats::metrics::{
+    FAILED, Flops, MetricsLine, Report, STANDARD_ERROR, TASK_REWARD, TRAINED_SHARE, failing_reward, is_shown,
+};
 pub use rlhf_formats::requests::{ChatJob, EvalJob, ExportJob, ProfileJob, RankArgs};
 pub use rlhf_formats::run_files::*;
 

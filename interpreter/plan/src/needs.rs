@@ -262,6 +262,11 @@ impl<'g> Producers<'g> {
         let order = self.graph.order(scope);
         for id in &order {
             match &self.graph.dag.node(*id).kind {
+                // Each task's share of the trained rows is logged.
+                NodeKind::Train(train) if self.graph.mixture.is_some() => {
+                    nodes.insert(*id);
+                    nodes.extend(self.lengths(train.over.into_iter().collect()));
+                }
                 // A reward may report details beside its scores.
                 NodeKind::Train(_) | NodeKind::Load { .. } | NodeKind::Reward { .. } => {
                     nodes.insert(*id);

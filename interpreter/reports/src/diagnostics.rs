@@ -28,6 +28,9 @@ pub struct RunDiagnostic {
     pub file: Option<String>,
     /// The line of that file, from 1.
     pub line: Option<usize>,
+    /// The task of a mixture whose progress it is about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<String>,
 }
 
 /// The section of one run, with the errors of its earlier launches.
@@ -38,7 +41,8 @@ pub fn of_run(run: &Run) -> String {
     };
     let occasion = |diagnostic: &RunDiagnostic| {
         let outcome = if run.has_passed(diagnostic) { "; its cause had passed by the end of the run" } else { "" };
-        moment(diagnostic.iteration) + outcome
+        let task = diagnostic.task.as_ref().map_or(String::new(), |task| format!("in {task} "));
+        task + &moment(diagnostic.iteration) + outcome
     };
     list(run.diagnostics.iter().map(|diagnostic| (diagnostic, occasion(diagnostic))))
 }

@@ -1,6 +1,6 @@
 //! The signs of health: the automatic metrics that tell why a run has stopped learning.
 
-use rlhf_plan::job::failing_reward;
+use rlhf_plan::job::{TRAINED_SHARE, failing_reward};
 
 /// The last part of each sign's name, and how to read it.
 const SIGNS: [(&str, &str); 6] = [
@@ -12,14 +12,14 @@ const SIGNS: [(&str, &str); 6] = [
     ("explained_variance", "`explained_variance` is 1 for a perfect critic, and 0 for a constant one."),
 ];
 
-/// Whether a metric is one such as `roll.entropy`.
+/// Whether a metric is one such as `roll.entropy`, or a task's `trained_share`.
 pub fn is_health_sign(metric: &str) -> bool {
-    SIGNS.iter().any(|(sign, _)| is_named(metric, sign))
+    is_named(metric, TRAINED_SHARE) || SIGNS.iter().any(|(sign, _)| is_named(metric, sign))
 }
 
-/// Whether a metric belongs in the page's section on health.
+/// Whether a metric belongs in the page's section on health. The shares of the tasks have their table instead.
 pub fn is_in_section(metric: &str) -> bool {
-    is_health_sign(metric) || failing_reward(metric).is_some()
+    (is_health_sign(metric) && !is_named(metric, TRAINED_SHARE)) || failing_reward(metric).is_some()
 }
 
 /// The sentences that explain these metrics.

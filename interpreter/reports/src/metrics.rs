@@ -16,6 +16,7 @@ use crate::health::is_health_sign;
 use crate::held_out::TaskResult;
 use crate::run::Run;
 use crate::summary::Summary;
+use crate::tasks;
 
 /// Maximum of results on a page's first screen.
 const RESULTS: usize = 3;
@@ -142,19 +143,29 @@ fn main_position(metrics: &[Series], rewards: &[String]) -> Option<usize> {
         .or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH) && !is_health_sign(&s.name)))
 }
 
-/// The metrics that rank a run's checkpoints, among those that its evaluations log: the main one, or that of each task of a mixture.
+/// The position of the main one among the evaluation metrics of one task.
+pub(crate) fn main_evaluation(facts: &MetricFacts, names: &[&str]) -> Option<usize> {
+    let rewards = facts.eval_rewards.iter().filter(|reward| names.contains(&reward.as_str()));
+    let rewards = Vec::from_iter(rewards.map(|reward| tasks::split(facts, reward).1.to_owned()));
+    main_position(&Vec::from_iter(names.iter().map(|name| without_task(facts, name))), &rewards)
+}
+
+/// An empty series with a metric's name in its task, since the words of a task's name say nothing about the topic.
+fn without_task(facts: &MetricFacts, name: &str) -> Series {
+    Series::logged(tasks::split(facts, name).1, &[], &[])
+}
+
+/// The metrics that rank a run's checkpoints, among those that its evaluations log: the main one of each task.
 /// If the main one has no direction, the first that has one takes its place, except for a KL, which is lowest at the start.
 pub fn ranking_metrics(facts: &MetricFacts, logged: &[&str]) -> Vec<(String, Direction)> {
-    let directed = |name: &String| Some((name.clone(), facts.direction(name)?));
-    let tasks = TaskResult::all(facts, logged, |_| None);
-    if !tasks.is_empty() {
-        return tasks.iter().filter_map(|task| directed(&task.metric)).collect();
-    }
-
-    let metrics = Vec::from_iter(logged.iter().map(|name| Series::logged(name, &[], &[])));
-    let main = main_position(&metrics, &facts.eval_rewards).map(|main| &metrics[main]);
-    let mut candidates = main.into_iter().chain(metrics.iter().filter(|s| !s.is_about(KL)));
-    Vec::from_iter(candidates.find_map(|s| directed(&s.name)))
+    let of_task = |task: Option<&str>| {
+        let own = Vec::from_iter(logged.iter().copied().filter(|name| tasks::owns(facts, task, name)));
+        let main = main_evaluation(facts, &own).map(|main| &own[main]);
+        let mut candidates = main.into_iter().chain(own.iter().filter(|name| !without_task(facts, name).is_about(KL)));
+        candidates.find_map(|name| Some((name.to_string(), facts.direction(name)?)))
+    };
+    let of_mixture = Vec::from_iter(facts.tasks.iter().filter_map(|task| of_task(Some(task))));
+    if of_mixture.is_empty() { Vec::from_iter(of_task(None)) } else { of_mixture }
 }
 
 /// The summary of every metric of one phase, the main one first.
@@ -182,11 +193,12 @@ pub fn first_screen(runs: &[&Run]) -> Vec<(Phase, String)> {
         metrics.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
     };
     let training = names(Phase::Training, 1);
-    if runs.iter().any(|run| !run.held_out.tasks.is_empty()) {
+    let of_mixtures = runs.iter().flat_map(|run| &run.held_out.tasks).filter(|result| result.task.is_some());
+    let mut seen = BTreeSet::new();
+    let of_tasks = of_mixtures.filter_map(TaskResult::shown_metric).filter(|name| seen.insert(*name));
+    let tasks = Vec::from_iter(of_tasks.map(|name| (Phase::Evaluation, name.to_owned())));
+    if !tasks.is_empty() {
         // Each task of a mixture is shown, however many there are.
-        let mut seen = BTreeSet::new();
-        let tasks = runs.iter().flat_map(|run| &run.held_out.tasks).filter(|task| seen.insert(&task.metric));
-        let tasks = Vec::from_iter(tasks.map(|task| (Phase::Evaluation, task.metric.clone())));
         let count = RESULTS.max(tasks.len());
         return tasks.into_iter().chain(training).take(count).collect();
     }

@@ -13,19 +13,27 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{batch, calls, curve, diagnostics, health, held_out, history, inputs, recorded, results, timeline, tokens};
+use crate::{
+    batch, calls, curve, diagnostics, health, held_out, history, inputs, recorded, results, tasks, timeline, tokens,
+};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
+/// Maximum of a mixture's metrics that get large plots in one place.
+const LARGE_PLOTS: usize = 6;
 
 /// Renders a run as a self-contained HTML page: results, the other metrics and responses, then measured memory and time
 /// beside the forecast.
 pub fn report_page(run: &Run) -> String {
     let runs = &[run];
-    let shown = metrics::first_screen(runs);
+    let mut shown = metrics::first_screen(runs);
+    if shown.len() > LARGE_PLOTS {
+        shown.clear();
+    }
 
     let body = [
         document::titled(&run.name, &run.title(), &status(run)),
+        tasks::table(run),
         held_out::lead(&run.held_out),
         results::setup(runs),
         diagnostics::of_run(run),
@@ -112,7 +120,11 @@ fn health_curves(run: &Run) -> String {
 
 /// The metrics that the results do not show: the headline ones, then all others, smaller.
 fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
-    let (leading, others) = series(run);
+    let (mut leading, mut others) = series(run);
+    if leading.iter().filter(|series| run.is_task_metric(&series.name)).count() > LARGE_PLOTS {
+        let of_tasks = Vec::from_iter(leading.extract_if(.., |series| run.is_task_metric(&series.name)));
+        others = [of_tasks, others].concat();
+    }
     let Some(iterations) = run.drawn_iterations() else {
         return String::new();
     };

@@ -67,6 +67,8 @@ pub struct Run {
     pub history: History,
     /// The facts about the program's metrics; empty if the stored program does not compile.
     pub facts: MetricFacts,
+    /// The share of each task of a mixture, if `mix=` gives them.
+    pub mix: Option<Vec<f64>>,
 }
 
 /// The `peak_memory` of a run's manifest, in bytes.

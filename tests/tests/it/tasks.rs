@@ -85,6 +85,11 @@ fn mixtures_evaluate_on_no_row_that_any_task_trains_on() {
 }
 
 #[test]
+fn mixtures_warn_of_each_task() {
+    assert_script_passes("tests/tasks/mixtures.py", "Warnings");
+}
+
+#[test]
 fn mixtures_with_mistakes_are_refused() {
     assert_script_passes("tests/tasks/mixtures.py", "Refusals");
 }

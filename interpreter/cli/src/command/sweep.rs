@@ -155,7 +155,7 @@ fn list(args: &args::Sweep, runs: &[SweepRun]) {
     };
     let header = ["variant", "seed", "state", "directory"].map(String::from).into();
     let rows: Vec<_> = std::iter::once(header).chain(runs.iter().map(row)).collect();
-    output::out(&aligned(&rows));
+    output::out(&output::aligned(&rows));
 }
 
 /// Formats the line above a run's output.
@@ -172,12 +172,12 @@ fn heading(number: usize, total: usize, run: &SweepRun) -> String {
 /// Formats the table of results, what it leaves out, and the files of the report.
 fn results(report: &SweepReport, dir: &Path) -> String {
     let variants = &report.results.variants;
-    let mut text = format!("\n{}", aligned(&results_table(variants)));
+    let mut text = format!("\n{}", output::aligned(&results_table(variants)));
     if variants.iter().any(|variant| variant.runs.len() > 1) {
         text += &format!("First → last. {}\n", Variant::SPREAD);
     }
     if let Some(costs) = report.results.cost_table() {
-        text += &format!("\n{}{}\n", aligned(&costs.rows), costs.notes.join("\n"));
+        text += &format!("\n{}{}\n", output::aligned(&costs.rows), costs.notes.join("\n"));
     }
 
     text.extend(report.results.notes().iter().map(|line| format!("{line}\n")));
@@ -189,18 +189,4 @@ fn results(report: &SweepReport, dir: &Path) -> String {
     let files = files.filter(|(_, name)| dir.join(name).exists());
     let files = files.map(|(label, name)| format!("\n  {label:7}  {}", dir.join(name).display()));
     text + &String::from_iter(files)
-}
-
-/// Formats rows with their columns aligned at the left.
-fn aligned(rows: &[Vec<String>]) -> String {
-    let cells = |column: usize| rows.iter().filter_map(move |row| row.get(column));
-    let width = |column| cells(column).map(|cell| console::measure_text_width(cell)).max();
-    let widths: Vec<usize> = (0..).map_while(width).collect();
-
-    let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths);
-        let cells = cells.map(|(cell, width)| console::pad_str(cell, *width, console::Alignment::Left, None));
-        format!("{}\n", Vec::from_iter(cells).join("   ").trim_end())
-    };
-    rows.iter().map(line).collect()
 }

@@ -7,10 +7,14 @@ use rlhf_driver::run_dir::branch_point;
 use rlhf_driver::{RunDir, RunSummary, Status, shell};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
-use rlhf_reports::{Phase, Summary};
+use rlhf_reports::{Phase, Run, Summary, TaskResult};
 use rlhf_workers::reward::UNSCORED;
 
 use super::table;
+use crate::output;
+
+/// The metrics of a mixture's tasks that are listed beside those in their table.
+const MAX_TASK_METRICS: usize = 8;
 
 /// Formats the summary, one entry per line.
 pub fn lines(run: &RunSummary) -> Vec<String> {
@@ -36,19 +40,26 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 
     let mut rows = vec![];
     let evaluations = RunDir::new(dir).evaluations().unwrap_or_default();
-    let gains = evaluations.held_out.main_gains();
-    for gain in &gains {
+    let results = &evaluations.held_out.tasks;
+    let only_task = evaluations.held_out.of(None);
+    if let Some(gain) = only_task.and_then(TaskResult::leading_gain) {
         rows.push(("change", format!("{gain} in {}  ({})", gain.metric, gain.basis())));
     }
     rows.extend(evaluations.held_out.caveats());
-    for warning in evaluations.standing_warnings() {
-        rows.push(("warning", format!("{} after iteration {}: {}", warning.code, warning.iteration, warning.message)));
-    }
+    rows.extend(evaluations.warning_lines().into_iter().map(|line| ("warning", line)));
     rows.extend(evaluations.source_lines());
-    for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
-        let has_failures = gains.iter().any(|gain| gain.metric == name && gain.failed > 0);
+
+    let is_listed = |name: &&str| !is_share_without_score(name) && !evaluations.is_in_task_table(name);
+    let all_names = names(&run.evals).chain(names(&run.steps).filter(|name| table::is_program_metric(name)));
+    let task_metrics = all_names.filter(is_listed).filter(|name| evaluations.is_task_metric(name)).count();
+    let is_listed =
+        |name: &&str| is_listed(name) && (task_metrics <= MAX_TASK_METRICS || !evaluations.is_task_metric(name));
+
+    for name in names(&run.evals).filter(is_listed) {
+        let has_failures =
+            results.iter().filter_map(TaskResult::leading_gain).any(|gain| gain.metric == name && gain.failed > 0);
         let phase = if has_failures { "eval with substitutes for failures, " } else { "eval, " };
-        let has_fixed_start = evaluations.held_out.fixed_starts.iter().any(|fixed| fixed == name);
+        let has_fixed_start = results.iter().flat_map(|result| &result.fixed_starts).any(|fixed| fixed == name);
         let summary = Summary::of(name, &[], evals);
         let remark = if has_fixed_start {
             format!("; every model starts at {}", number::metric(summary.first))
@@ -57,17 +68,20 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         };
         rows.push((name, format!("{summary}  ({phase}{}{remark})", summary.basis())));
     }
-    for name in names(&run.steps).filter(|name| table::is_program_metric(name) && !is_share_without_score(name)) {
+    for name in names(&run.steps).filter(|name| table::is_program_metric(name) && is_listed(name)) {
         let summary = Summary::of(name, steps, &[]);
         let is_mixed =
             !evaluations.facts.tasks.is_empty() && evaluations.facts.step_rewards.iter().any(|reward| reward == name);
         let remark = if is_mixed { "; over all tasks, whose scales may differ" } else { "" };
         rows.push((name, format!("{summary}  ({}{remark})", summary.basis())));
     }
+    if task_metrics > MAX_TASK_METRICS {
+        rows.push(("tasks", format!("{task_metrics} more metrics are in the report")));
+    }
     rows.extend(run.left_out.iter().map(|line| ("left out", line.clone())));
     rows.extend(shares_without_score(&run.steps, "iteration"));
     rows.extend(shares_without_score(&run.evals, "evaluation"));
-    rows.extend(evaluations.held_out.example_lines());
+    rows.extend(only_task.map(TaskResult::example_lines).unwrap_or_default());
     let per_rank = if run.ranks > 1 { ", per rank" } else { "" };
     rows.extend(rlhf_reports::speed_line(&run.steps[run.resumed_steps..]).map(|line| ("speed", line + per_rank)));
 
@@ -129,7 +143,18 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     let width = rows.iter().map(|(label, _)| label.chars().count()).max();
     let width = width.unwrap_or(0);
     let rows = rows.iter().map(|(label, text)| format!("  {label:width$}  {text}"));
-    std::iter::once(headline).chain(rows).collect()
+    std::iter::once(headline).chain(task_lines(&evaluations)).chain(rows).collect()
+}
+
+/// The table of a mixture's tasks, its note and an empty line; nothing for a run with one task.
+fn task_lines(run: &Run) -> Vec<String> {
+    let cells = run.task_table();
+    if cells.is_empty() {
+        return vec![];
+    }
+    let text = output::aligned(&cells);
+    let note = Some(run.task_table_note()).filter(|note| !note.is_empty()).map(|note| format!("  ({note})"));
+    text.lines().map(|line| format!("  {line}")).chain(note).chain([String::new()]).collect()
 }
 
 /// Says where the best evaluated model is, and what chose it.

@@ -12,7 +12,7 @@ use rlhf_lang::graph::{DATA_SOURCE, Graph, MetricFacts, NodeKind, Scope};
 use rlhf_lang::settings::Setting;
 use rlhf_lang::source::FileId;
 use rlhf_plan::job::{Job, Report, SAMPLES};
-use rlhf_reports::{Concern, ProgressGuard, Stall, Teaching, TieLevel};
+use rlhf_reports::{Concern, ProgressGuard, Stall, TaskConcern, Teaching, TieLevel};
 use serde::Deserialize;
 
 use super::RunSummary;
@@ -62,15 +62,16 @@ impl ProgressWarnings {
         self.guard.iter_mut().for_each(|guard| guard.last_iteration = iteration);
     }
 
-    pub fn after_iteration(&mut self, report: &Report) -> Vec<Diagnostic> {
+    /// The new warnings, each with the task of a mixture that it is about.
+    pub fn after_iteration(&mut self, report: &Report) -> Vec<(Diagnostic, Option<String>)> {
         let concerns = self.guard.as_mut().map_or(vec![], |guard| guard.after_iteration(report));
-        concerns.iter().map(|concern| self.diagnostic(concern)).collect()
+        concerns.into_iter().map(|concern| (self.diagnostic(&concern), concern.task)).collect()
     }
 
-    pub fn after_evaluation(&mut self, report: &Report) -> Vec<Diagnostic> {
+    pub fn after_evaluation(&mut self, report: &Report) -> Vec<(Diagnostic, Option<String>)> {
         let read = |iteration| first_rows(&self.dir, iteration);
         let concerns = self.guard.as_mut().map_or(vec![], |guard| guard.after_evaluation(report, read));
-        concerns.iter().map(|concern| self.diagnostic(concern)).collect()
+        concerns.into_iter().map(|concern| (self.diagnostic(&concern), concern.task)).collect()
     }
 
     /// Whether a rank's warning would only repeat what the guard has said.
@@ -78,21 +79,22 @@ impl ProgressWarnings {
         self.has_named_truncation && warning.code == Code::ResponsesTruncated
     }
 
-    fn diagnostic(&mut self, concern: &Concern) -> Diagnostic {
-        let mut diagnostic = Diagnostic::bare(concern.code(), concern.message());
+    fn diagnostic(&mut self, TaskConcern { task, concern }: &TaskConcern) -> Diagnostic {
+        let task = task.as_deref();
+        let mut diagnostic = Diagnostic::bare(concern.code(), rlhf_data::in_tasks(task.as_slice(), &concern.message()));
         diagnostic.level = concern.level();
         let help = match concern {
-            Concern::Stalled(stall) => self.stall_advice(stall),
+            Concern::Stalled(stall) => self.stall_advice(stall, task),
             Concern::NoGradient { .. } => {
                 "add `--inspect 1` to the command, which shows the gradient of the loss at each token".into()
             }
             Concern::ConstantScorer { name, spread } => {
-                if let Some(scorer) = self.graph.rewards.iter().find(|reward| reward.name == *name) {
+                if let Some(scorer) = self.graph.rewards.iter().find(|reward| [name.as_str(), self.graph.written_name(name)].contains(&reward.name.as_str())) {
                     diagnostic = diagnostic.label(scorer.span, "");
                 }
-                self.constant_scorer_advice(spread)
+                self.constant_scorer_advice(spread, task)
             }
-            Concern::ConstantAnswer { .. } => self.constant_answer_advice(),
+            Concern::ConstantAnswer { .. } => self.constant_answer_advice(task),
             Concern::Exploited { .. } => {
                 "make the reward as strict as the measure, so that such a response earns nothing; `rlhf report` shows more of them".into()
             }
@@ -101,13 +103,16 @@ impl ProgressWarnings {
         diagnostic.help(help)
     }
 
-    fn stall_advice(&mut self, stall: &Stall) -> String {
+    fn stall_advice(&mut self, stall: &Stall, task: Option<&str>) -> String {
         let read_samples = format!("read the responses in {}.", self.dir.path().join(SAMPLES).display());
         let restrain = match self.number_param("beta") {
             Some(0.0) => "a lower `lr=`, or with a KL penalty such as `beta=0.04`",
             _ => "a lower learning rate",
         };
         match stall.level {
+            TieLevel::Highest | TieLevel::Mastered if task.is_some() => {
+                return "give this task a smaller share with `mix=`, or harder rows".into();
+            }
             TieLevel::Highest | TieLevel::Mastered => {
                 return "stop the run with Ctrl-C, or train on harder rows".into();
             }
@@ -143,28 +148,28 @@ impl ProgressWarnings {
         sentences.join(" ")
     }
 
-    fn constant_scorer_advice(&self, spread: &RewardSpread) -> String {
+    fn constant_scorer_advice(&self, spread: &RewardSpread, task: Option<&str>) -> String {
         let advice = "a constant reward teaches the model nothing; check that the responses in samples.jsonl have the format that the reward expects";
         if spread.highest > 0.0 || self.graph.trains_on_given_responses() {
             return advice.into();
         }
         // No response has earned this part of the reward, so even the best total is that of a wrong response.
-        let wrong = self.latest_rewards().map_or(0.0, |rewards| rewards.highest);
+        let wrong = self.latest_rewards(task).map_or(0.0, |rewards| rewards.highest);
         format!("{advice}. If the model is never right, it has nothing to reinforce. {}", self.cold_start_advice(wrong))
     }
 
-    fn constant_answer_advice(&self) -> String {
+    fn constant_answer_advice(&self, task: Option<&str>) -> String {
         let remedy = if self.graph.trains_on_given_responses() {
             "Check that each prompt has what is needed to tell its answer. If so, train for more `steps=`".into()
         } else {
             // The constant answer is wrong for some prompts, and gets the lowest reward there.
-            self.cold_start_advice(self.latest_rewards().map_or(0.0, |rewards| rewards.lowest))
+            self.cold_start_advice(self.latest_rewards(task).map_or(0.0, |rewards| rewards.lowest))
         };
         format!("any gain comes only from giving the same answer every time. {remedy}")
     }
 
-    fn latest_rewards(&self) -> Option<RewardSpread> {
-        self.guard.as_ref()?.latest_rewards()
+    fn latest_rewards(&self, task: Option<&str>) -> Option<RewardSpread> {
+        self.guard.as_ref()?.latest_rewards(task)
     }
 
     fn number_param(&self, name: &str) -> Option<f64> {

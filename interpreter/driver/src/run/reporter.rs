@@ -143,7 +143,12 @@ impl<'a> Reporter<'a> {
     /// Logs a diagnostic and sends it to the caller, with its secrets masked. Repeated and allowed warnings are
     /// dropped. A fault of the device during a [`GpuAttempt`] is only recorded, since the run will fall back to the
     /// CPU.
-    pub fn diagnostic(&mut self, mut diagnostic: Diagnostic) {
+    pub fn diagnostic(&mut self, diagnostic: Diagnostic) {
+        self.diagnostic_of_task(diagnostic, None);
+    }
+
+    /// [`Reporter::diagnostic`], which logs the `task` of a mixture with it.
+    fn diagnostic_of_task(&mut self, mut diagnostic: Diagnostic, task: Option<String>) {
         crate::caller_terms::reword(&mut diagnostic, &self.sources);
         secrets::mask_diagnostic(&mut diagnostic);
         if diagnostic.level == Level::Error {
@@ -161,7 +166,7 @@ impl<'a> Reporter<'a> {
             _ => {}
         }
 
-        self.log.push(&diagnostic, &self.sources, self.finished);
+        self.log.push(&diagnostic, task, &self.sources, self.finished);
         if !self.known_warnings.contains(&diagnostic) {
             self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
         }
@@ -239,10 +244,10 @@ impl<'a> Reporter<'a> {
 
         let warnings = self.check_progress(&event);
         self.send(event);
-        warnings.into_iter().for_each(|warning| self.diagnostic(warning));
+        warnings.into_iter().for_each(|(warning, task)| self.diagnostic_of_task(warning, task));
     }
 
-    fn check_progress(&mut self, event: &Event) -> Vec<Diagnostic> {
+    fn check_progress(&mut self, event: &Event) -> Vec<(Diagnostic, Option<String>)> {
         let Some(progress) = &mut self.progress else { return vec![] };
         match event {
             Event::Ready { iterations, .. } => {

@@ -99,7 +99,7 @@ pub(super) fn run(
 
         if let Err(error) = &outcome {
             for refusal in &error.diagnostics {
-                reporter.log.push(refusal, &sources, reporter.finished);
+                reporter.log.push(refusal, None, &sources, reporter.finished);
             }
         }
         let Some(failure) = outcome.map_err(|error| error.with_sources(&sources))? else {

@@ -29,7 +29,8 @@ impl DiagnosticLog {
         self.flush();
     }
 
-    pub fn push(&mut self, diagnostic: &Diagnostic, sources: &Sources, iteration: usize) {
+    /// `task` is the task of a mixture whose progress the diagnostic is about.
+    pub fn push(&mut self, diagnostic: &Diagnostic, task: Option<String>, sources: &Sources, iteration: usize) {
         let kind = if diagnostic.code.is_empty() { &diagnostic.message } else { &diagnostic.code };
         let count = self.counts.entry(kind.clone()).or_default();
         *count += 1;
@@ -43,8 +44,10 @@ impl DiagnosticLog {
         });
         let (file, line) = location.unzip();
         let Diagnostic { level, code, message, help, .. } = diagnostic.clone();
-        self.unwritten +=
-            &format!("{}\n", serde_json::json!(RunDiagnostic { iteration, level, code, message, help, file, line }));
+        self.unwritten += &format!(
+            "{}\n",
+            serde_json::json!(RunDiagnostic { iteration, level, code, message, help, file, line, task })
+        );
         self.flush();
     }
 

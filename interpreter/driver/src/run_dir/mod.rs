@@ -24,11 +24,11 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::{eval_rows, untrusted};
-use rlhf_lang::graph::{Graph, Init, MetricFacts, Model, ModelId, ModelKind, show};
+use rlhf_lang::graph::{Graph, Init, MetricFacts, Mixture, Model, ModelId, ModelKind, show};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::timeline::{self, IterationRecord};
 use rlhf_plan::job::{self, MetricsLine, Report};
-use rlhf_reports::{Gain, HeldOut, History, MeasuredMemory, RecordedTimeline, RunDiagnostic, Score};
+use rlhf_reports::{HeldOut, History, MeasuredMemory, RecordedTimeline, RunDiagnostic, Score};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -145,19 +145,16 @@ impl RunDir {
         Some(timeline)
     }
 
-    /// Computes the change of the main evaluation metric; none unless two evaluations have stored their rows.
-    #[doc(hidden)]
-    pub fn gain(&self) -> Option<Gain> {
-        self.evaluations()?.held_out.leading_gain().cloned()
-    }
-
     /// Reads the metrics and the warnings, and compares the stored evaluations.
     #[doc(hidden)]
     pub fn evaluations(&self) -> Option<rlhf_reports::Run> {
         let mut run = rlhf_reports::Run::read("", self.metrics_lines().ok()?, [""; 0]);
         run.history = self.history();
         run.diagnostics = self.diagnostics();
-        run.facts = self.graph().as_ref().map(MetricFacts::of).unwrap_or_default();
+        if let Some(graph) = self.graph() {
+            run.facts = MetricFacts::of(&graph);
+            run.mix = graph.mixture.as_ref().and_then(Mixture::shares);
+        }
         Some(rlhf_reports::Run { held_out: self.held_out(&run), ..run })
     }
 
@@ -190,6 +187,7 @@ impl RunDir {
             run.graph = secrets::mask(&show::svg(&graph));
             run.models = model_sources(&graph);
             run.facts = MetricFacts::of(&graph);
+            run.mix = graph.mixture.as_ref().and_then(Mixture::shares);
             let trained = saved_model::first_trained(&graph);
             run.base = trained.and_then(|name| base_checkpoint(&graph, name));
         }

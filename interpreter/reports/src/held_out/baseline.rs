@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_formats::eval_row::{EvalRow, by_prompt, standard_error};
-use rlhf_graph::HELD_MEASURE;
 
 use crate::summary::mean;
 
@@ -108,13 +107,13 @@ pub struct Failure {
 
 impl Failure {
     /// The response with the highest reward among those with the lowest measure.
-    pub(super) fn best_paid(rows: &[&EvalRow]) -> Option<Failure> {
-        let lowest = rows.iter().filter_map(|row| row.value(HELD_MEASURE)).reduce(f64::min)?;
+    pub(super) fn best_paid(measure: &str, rows: &[&EvalRow]) -> Option<Failure> {
+        let lowest = rows.iter().filter_map(|row| row.value(measure)).reduce(f64::min)?;
         let failure = |row: &&EvalRow| {
             let reward = row.responses.first()?.get("reward").and_then(|reward| reward.as_f64());
             Some(Failure { text: sampled_text(row)?.into(), reward })
         };
-        let failures = rows.iter().filter(|row| row.value(HELD_MEASURE) == Some(lowest)).filter_map(failure);
+        let failures = rows.iter().filter(|row| row.value(measure) == Some(lowest)).filter_map(failure);
         failures.reduce(|best, other| if other.reward > best.reward { other } else { best })
     }
 }

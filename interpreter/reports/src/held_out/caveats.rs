@@ -3,49 +3,73 @@
 use rlhf_graph::display::number::metric;
 
 use super::terminal::on_one_line;
-use super::{CommonResponse, ConstantAnswer, HeldOut};
+use super::{CommonResponse, ConstantAnswer, HeldOut, TaskResult};
+use crate::tasks;
+
+/// Standard errors beyond which a change is unlikely to be chance.
+const CLEAR: f64 = 2.0;
 
 impl HeldOut {
     /// Each sentence with its label in the terminal.
     pub fn caveats(&self) -> Vec<(&'static str, String)> {
-        let mut caveats = Vec::from_iter(self.worse_tasks().map(|sentence| ("worse", sentence)));
+        let mut results = Vec::from_iter(&self.tasks);
+        let improvement = |result: &TaskResult| result.improvement.unwrap_or(f64::INFINITY);
+        results.sort_by(|a, b| improvement(a).total_cmp(&improvement(b)));
+
+        let mut caveats = vec![];
+        let mut add = |label, sentence_of: fn(&TaskResult) -> Option<String>| {
+            let remarks = results.iter().filter_map(|result| Some((result.task.as_deref(), sentence_of(result)?)));
+            caveats.extend(tasks::abridged(remarks.collect()).into_iter().map(|sentence| (label, sentence)));
+        };
+        add("worse", TaskResult::worsening);
+        add("baseline", TaskResult::baseline);
+        add("earlier", TaskResult::better_evaluation);
+        caveats
+    }
+}
+
+impl TaskResult {
+    /// The sentence for a task of a mixture that got worse by more than a standard error, which its table may not show at a glance.
+    fn worsening(&self) -> Option<String> {
+        let task = self.task.as_ref()?;
+        let gain = self.leading_gain()?;
+        let errors = self.improvement.filter(|errors| *errors < -1.0)?;
+        let doubt = if errors < -CLEAR && !gain.has_too_few_prompts { "" } else { ", which may be chance" };
+        Some(format!("the task `{task}` got worse: {} has changed by {gain}{doubt}", gain.metric))
+    }
+
+    fn baseline(&self) -> Option<String> {
         // A model that scores nothing, before and after, has no gain to qualify.
         let has_score = self.leading_gain().is_some_and(|gain| gain.means != [0.0; 2]);
         if let Some(CommonResponse { text, prompts, all_prompts }) = self.common_response.as_ref().filter(|_| has_score)
         {
             let text = on_one_line(text);
-            let task = self.tasks.first().map_or(String::new(), |worst| format!("`{}` is ", worst.task));
-            caveats.push((
-                "baseline",
-                format!("{task}no better than a constant answer: {prompts} of {all_prompts} prompts get the same response, \"{text}\""),
-            ));
-        } else if let Some(ConstantAnswer { text, metric: name, score, model_score }) = &self.constant_answer {
-            let verdict = if model_score < score { "lower" } else { "not clearly better" };
-            caveats.push((
-                "baseline",
-                format!(
-                    "always answering \"{}\" would score {} in {name}; the model scores {}, which is {verdict}",
-                    on_one_line(text),
-                    metric(*score),
-                    metric(*model_score)
-                ),
+            let task = self.task.as_ref().map_or(String::new(), |task| format!("`{task}` is "));
+            return Some(format!(
+                "{task}no better than a constant answer: {prompts} of {all_prompts} prompts get the same response, \"{text}\""
             ));
         }
 
-        // A task that is worse than before training has been named above.
-        if let Some(decline) =
-            self.decline.as_ref().filter(|decline| self.tasks.is_empty() || decline.iterations[0] > 0)
-        {
-            let name = &decline.metric;
-            let sentence = match decline.iterations[0] {
-                0 => format!("the model was better before training: {name} has changed by {decline}"),
-                best => format!(
-                    "{name} was best at iteration {best}, with {}, and has since changed by {decline}",
-                    metric(decline.means[0])
-                ),
-            };
-            caveats.push(("earlier", sentence));
+        let ConstantAnswer { text, metric: name, score, model_score } = self.constant_answer.as_ref()?;
+        let verdict = if model_score < score { "lower" } else { "not clearly better" };
+        Some(format!(
+            "always answering \"{}\" would score {} in {name}; the model scores {}, which is {verdict}",
+            on_one_line(text),
+            metric(*score),
+            metric(*model_score)
+        ))
+    }
+
+    fn better_evaluation(&self) -> Option<String> {
+        let decline = self.decline.as_ref()?;
+        let name = &decline.metric;
+        match decline.iterations[0] {
+            0 if self.worsening().is_some() => None,
+            0 => Some(format!("the model was better before training: {name} has changed by {decline}")),
+            best => Some(format!(
+                "{name} was best at iteration {best}, with {}, and has since changed by {decline}",
+                metric(decline.means[0])
+            )),
         }
-        caveats
     }
 }

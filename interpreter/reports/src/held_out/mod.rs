@@ -8,23 +8,22 @@ mod caveats;
 mod gain;
 mod page;
 mod sources;
-mod tasks;
 mod terminal;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_formats::eval_row::EvalRow;
-use rlhf_graph::Direction;
+use rlhf_graph::{Direction, HELD_MEASURE};
 
 use crate::metrics::{self, Phase};
 use crate::run::Run;
+use crate::tasks;
 pub use baseline::{CommonResponse, ConstantAnswer, Failure};
 pub use gain::Gain;
 use gain::Pair;
 pub use page::{lead, section};
 pub use sources::section as by_source;
-pub(crate) use tasks::TaskResult;
 pub(crate) use terminal::on_one_line;
 
 /// Prompts that are shown of each kind.
@@ -35,10 +34,20 @@ const CLEARLY_BETTER: f64 = 2.5;
 /// The comparison of a run's first and last stored evaluations. It is empty for a run that has stored none.
 #[derive(Clone, Debug, Default)]
 pub struct HeldOut {
+    /// The result of each task that is evaluated. No figure averages them.
+    pub tasks: Vec<TaskResult>,
+}
+
+/// The comparison of one task's evaluations.
+#[derive(Clone, Debug, Default)]
+pub struct TaskResult {
+    /// Its name in a mixture.
+    pub task: Option<String>,
     /// The gain of each metric that is a mean over rows, the main one first.
     pub gains: Vec<Gain>,
-    /// The results of a mixture's tasks, the worst first. The main metric is that of the first.
-    pub(crate) tasks: Vec<TaskResult>,
+    /// The leading gain in standard errors, which is negative if the task got worse; none for a metric without a direction.
+    pub(crate) improvement: Option<f64>,
+    main_metric: Option<String>,
     /// The metric by which the examples are chosen; empty if none has values per row.
     metric: String,
     groups: Vec<Examples>,
@@ -81,38 +90,63 @@ impl HeldOut {
                 Vec::from_iter(logged.map(|report| report.iteration).filter(|iteration| stored.contains(iteration)));
             Some((name, [*iterations.first()?, *iterations.last()?]))
         };
-        let mut metrics = Vec::from_iter(metrics::summaries(run, Phase::Evaluation).into_iter().filter_map(with_ends));
+        let metrics = Vec::from_iter(metrics::summaries(run, Phase::Evaluation).into_iter().filter_map(with_ends));
 
         let needed = BTreeSet::from_iter(metrics.iter().flat_map(|(_, ends)| *ends));
         let parse =
             |iteration: usize| Vec::<EvalRow>::from_iter(read(iteration).lines().flat_map(serde_json::from_str));
         let files = BTreeMap::from_iter(needed.into_iter().map(|iteration| (iteration, parse(iteration))));
 
+        let result = |task: Option<&str>| {
+            let mut own =
+                Vec::from_iter(metrics.iter().filter(|(name, _)| tasks::owns(&run.facts, task, name)).cloned());
+            let names = Vec::from_iter(own.iter().map(|(name, _)| name.as_str()));
+            if let Some(main) = metrics::main_evaluation(&run.facts, &names) {
+                own[..=main].rotate_right(1);
+            }
+            (!own.is_empty()).then(|| TaskResult::read(run, task, &own, stored, (&files, &parse)))
+        };
+        HeldOut { tasks: tasks::all(&run.facts).filter_map(result).collect() }
+    }
+
+    /// The result of a task of a mixture, or with `None` that of a run's only task.
+    pub fn of(&self, task: Option<&str>) -> Option<&TaskResult> {
+        self.tasks.iter().find(|result| result.task.as_deref() == task)
+    }
+}
+
+/// The rows of the first and the last evaluations by their iterations, and a function that reads those of any other.
+type StoredRows<'a> = (&'a BTreeMap<usize, Vec<EvalRow>>, &'a dyn Fn(usize) -> Vec<EvalRow>);
+
+impl TaskResult {
+    /// `metrics` has the task's metrics, the main one first, each with its first and its last stored evaluation.
+    fn read(
+        run: &Run,
+        task: Option<&str>,
+        metrics: &[(String, [usize; 2])],
+        stored: &[usize],
+        (files, parse): StoredRows,
+    ) -> TaskResult {
         let rows_of = |name: &str, iteration: usize| with_metric(&files[&iteration], name);
 
-        let gain_of = |name: &str| {
-            let (_, ends) = metrics.iter().find(|(other, [first, last])| other == name && first != last)?;
-            let [before, after] = ends.map(|iteration| rows_of(name, iteration));
-            Gain::of(name, &Pair::all(name, run.facts.direction(name), [&before, &after]), [&before, &after])
-        };
-        let tasks =
-            TaskResult::all(&run.facts, &Vec::from_iter(metrics.iter().map(|(name, _)| name.as_str())), gain_of);
-        metrics.sort_by_key(|(name, _)| tasks.iter().position(|task| task.metric == *name).unwrap_or(usize::MAX));
-
         let fixed = metrics.iter().filter(|(name, [first, _])| has_fixed_start(run, name, &rows_of(name, *first)));
-        let mut held_out =
-            HeldOut { fixed_starts: fixed.map(|(name, _)| name.clone()).collect(), tasks, ..HeldOut::default() };
-        for (name, ends) in &metrics {
+        let mut result = TaskResult {
+            task: task.map(String::from),
+            main_metric: metrics.first().map(|(name, _)| name.clone()),
+            fixed_starts: fixed.map(|(name, _)| name.clone()).collect(),
+            ..TaskResult::default()
+        };
+        for (name, ends) in metrics {
             let [before, after] = ends.map(|iteration| rows_of(name, iteration));
             if !after.is_empty() {
                 let has_two_evaluations = ends[0] != ends[1];
-                held_out.add(name, run.facts.direction(name), has_two_evaluations.then_some(&before[..]), &after);
+                result.add(name, run.facts.direction(name), has_two_evaluations.then_some(&before[..]), &after);
             }
         }
 
         // Only the main metric says that the starting model was better: a KL, for one, is always lowest at the start.
         let decline_of = |(position, (name, [first, last])): (usize, &(String, [usize; 2]))| {
-            let best = held_out.best_iteration(run, name, stored)?;
+            let best = result.best_iteration(run, name, stored)?;
             if best == *last || (best == *first && position > 0) || rows_of(name, *last).is_empty() {
                 return None;
             }
@@ -120,20 +154,33 @@ impl HeldOut {
             decline(run, name, [&with_metric(&best_file, name), &rows_of(name, *last)])
         };
         let first_decline = metrics.iter().enumerate().find_map(decline_of);
-        held_out.decline = first_decline;
+        result.decline = first_decline;
+
+        result.improvement = result.leading_gain().and_then(|gain| {
+            let sign = if run.facts.direction(&gain.metric)? == Direction::HigherIsBetter { 1.0 } else { -1.0 };
+            Some(sign * gain.change() / gain.standard_error.unwrap_or(f64::MAX).max(f64::MIN_POSITIVE))
+        });
 
         // If no metric has values per row, nothing ranks the prompts, and the first ones serve as examples.
-        if held_out.groups.is_empty()
+        if result.groups.is_empty()
             && let Some((_, [first, last])) = metrics.first()
         {
-            held_out.groups.push(in_file_order(if first == last { &[] } else { &files[first] }, &files[last]));
+            let [before, after] = [first, last].map(|iteration| {
+                Vec::from_iter(files[iteration].iter().filter(|row| tasks::owns(&run.facts, task, &row.data)))
+            });
+            result.groups.push(in_file_order(if first == last { &[] } else { &before }, &after));
         }
-        held_out
+        result
     }
 
     /// The gain with which a summary begins: the first that is not from a fixed start.
     pub fn leading_gain(&self) -> Option<&Gain> {
         self.gains.iter().find(|gain| !self.fixed_starts.contains(&gain.metric))
+    }
+
+    /// The metric that stands for the task: that of the leading gain, or else the main one.
+    pub(crate) fn shown_metric(&self) -> Option<&str> {
+        self.leading_gain().map(|gain| gain.metric.as_str()).or(self.main_metric.as_deref())
     }
 
     /// The stored evaluation with the best value of a metric, the latest among equals; `None` without a direction.
@@ -164,7 +211,7 @@ impl HeldOut {
 
             self.has_sampled_rows = after.iter().any(|row| baseline::sampled_text(row).is_some());
             self.common_response = CommonResponse::of(name, after);
-            self.best_paid_failure = Failure::best_paid(after);
+            self.best_paid_failure = Failure::best_paid(&tasks::logged_name(self.task.as_deref(), HELD_MEASURE), after);
         }
 
         // A reward with a penalty on length has many values, so the first metric with two values is compared instead.
@@ -236,10 +283,10 @@ fn by_value(name: &str, rows: &[&EvalRow]) -> Vec<Examples> {
 }
 
 /// The first prompts, for evaluations without a value per row.
-fn in_file_order(before: &[EvalRow], after: &[EvalRow]) -> Examples {
+fn in_file_order(before: &[&EvalRow], after: &[&EvalRow]) -> Examples {
     let prompts = Vec::from_iter(after.iter().enumerate().map(|(at, later)| {
         let earlier = before.get(at).filter(|row| (row.eval, row.prompt_id) == (later.eval, later.prompt_id));
-        Vec::from_iter(earlier.into_iter().chain([later]))
+        Vec::from_iter(earlier.into_iter().chain([later]).copied())
     }));
     Examples::of("All", prompts.iter().map(Vec::as_slice))
 }

@@ -5,7 +5,7 @@ use rlhf_graph::display::markup::escaped;
 use rlhf_graph::display::number::{count, metric};
 use serde::Deserialize;
 
-use super::{Examples, Gain, HeldOut};
+use super::{Examples, Gain, HeldOut, TaskResult};
 use crate::document;
 use crate::responses::{prompt_of, response_of, unfinished};
 use crate::samples::Sample;
@@ -15,17 +15,17 @@ const OPEN: usize = 2;
 /// Responses that are shown of each call of a row.
 const PER_CALL: usize = 2;
 
-/// The gain of the main metric in large figures, and the sentences that qualify it.
+/// The gain of the main metric in large figures, unless the table of tasks has it, and the sentences that qualify it.
 pub fn lead(held_out: &HeldOut) -> String {
     let caveat = |(_, sentence): (_, String)| format!("<p><strong>Note:</strong> {}.</p>", document::prose(&sentence));
     let caveats = String::from_iter(held_out.caveats().into_iter().map(caveat));
-    let Some(gain) = held_out.leading_gain() else {
+    let Some((result, gain)) = held_out.of(None).and_then(|result| Some((result, result.leading_gain()?))) else {
         return if caveats.is_empty() { caveats } else { format!("<div class=\"gain\">{caveats}</div>\n") };
     };
 
     // The examples are chosen by the main metric, which does not lead if its start is fixed.
-    let counts = if gain.metric == held_out.metric {
-        Vec::from_iter(held_out.groups.iter().map(|group| format!("{}: {}", group.title, group.total)))
+    let counts = if gain.metric == result.metric {
+        Vec::from_iter(result.groups.iter().map(|group| format!("{}: {}", group.title, group.total)))
     } else {
         vec![format!("Higher: {}", gain.rose), format!("Lower: {}", gain.fell)]
     };
@@ -34,44 +34,56 @@ pub fn lead(held_out: &HeldOut) -> String {
         note += " The change is within two standard errors, so it may be chance.";
     }
 
-    let line = |gain: &Gain| {
-        format!(
-            "<p><b>{gain}</b> <span>in <code>{}</code></span> <span>{}</span></p>",
-            escaped(&gain.metric),
-            gain.basis()
-        )
-    };
-    let other_tasks = String::from_iter(held_out.main_gains().into_iter().filter(|other| *other != gain).map(line));
-    format!("<div class=\"gain\">{}<p>{note}</p>{other_tasks}{caveats}</div>\n", line(gain))
+    format!(
+        "<div class=\"gain\"><p><b>{gain}</b> <span>in <code>{}</code></span> <span>{}</span></p><p>{note}</p>{caveats}</div>\n",
+        escaped(&gain.metric),
+        gain.basis()
+    )
 }
 
-/// The gains of all metrics, then the examples; nothing for a run without stored rows.
+/// The gains of all metrics, then the examples; nothing for a run without stored rows. The tasks of a mixture are folded.
 pub fn section(held_out: &HeldOut) -> String {
-    let groups = held_out.groups.iter().map(|group| examples(group, &held_out.metric));
-    let content = table(&held_out.gains) + &String::from_iter(groups);
+    let part = |result: &TaskResult| {
+        let groups = result.groups.iter().map(|group| examples(group, &result.metric));
+        let content = table(&result.gains) + &String::from_iter(groups);
+        if content.is_empty() {
+            return content;
+        }
+
+        let content = format!("<p>{}</p>\n<div class=\"held-out\">\n{content}</div>\n", document::prose(&note(result)));
+        match &result.task {
+            Some(task) => {
+                format!("<details class=\"task\"><summary>{}</summary>\n{content}</details>\n", escaped(task))
+            }
+            None => content,
+        }
+    };
+    let content = String::from_iter(held_out.tasks.iter().map(part));
     if content.is_empty() {
         return content;
     }
 
-    let mut note = match held_out.metric.as_str() {
+    let has_gains = held_out.tasks.iter().any(|result| !result.gains.is_empty());
+    document::section(if has_gains { "Before and after" } else { "Held-out responses" }, "", &content)
+}
+
+fn note(result: &TaskResult) -> String {
+    let mut note = match result.metric.as_str() {
         "" => "No metric is a mean over the rows, so there is no paired gain.".into(),
         name => format!("The examples are chosen by `{name}`."),
     };
-    if held_out.is_unpaired {
+    if result.is_unpaired {
         note += " No prompt has a value in both the first and the last evaluation, so there is no paired gain.";
-    } else if held_out.gains.iter().any(|gain| gain.unpaired > 0) {
+    } else if result.gains.iter().any(|gain| gain.unpaired > 0) {
         note += " A prompt counts only if it has a value in both evaluations.";
     }
-    if !held_out.fixed_starts.is_empty() {
-        let names = held_out.fixed_starts.join("`, `");
+    if !result.fixed_starts.is_empty() {
+        let names = result.fixed_starts.join("`, `");
         note += &format!(
             " The first value of `{names}` is the same for any model, so its change is no measure of quality."
         );
     }
-    note += " More rows are in `eval-rows/`.";
-
-    let title = if held_out.gains.is_empty() { "Held-out responses" } else { "Before and after" };
-    document::section(title, &note, &format!("<div class=\"held-out\">\n{content}</div>\n"))
+    note + " More rows are in `eval-rows/`."
 }
 
 fn table(gains: &[Gain]) -> String {

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use rlhf_formats::eval_row::EvalRow;
+use rlhf_graph::Direction;
 use rlhf_graph::display::markup::escaped;
-use rlhf_graph::{Direction, name_in_task};
-use rlhf_plan::job::Report;
+use rlhf_plan::job::{Report, TASK_REWARD};
 
-use super::Gain;
 use super::gain::Pair;
+use super::{Gain, TaskResult};
 use crate::document;
 use crate::metrics::{Phase, Series};
 use crate::run::Run;
-use crate::summary::Summary;
 
 /// Sources that are visible without a click.
 const OPEN: usize = 12;
@@ -20,12 +19,16 @@ const OPEN: usize = 12;
 /// One line of results. A figure is empty where the source has none.
 pub(super) struct SourceResult<'r> {
     pub name: &'r str,
+    /// The task of a mixture that has this source.
+    pub task: Option<&'r str>,
     /// The main metric of the evaluations, first and last.
     pub held_out: String,
     pub gain: Option<&'r Gain>,
     /// That metric's pass@k for the largest k.
     pub pass_at_k: Option<String>,
     training: String,
+    /// The gain, negated for a metric that should fall.
+    improvement: Option<f64>,
 }
 
 /// The gain of a metric in each source of the later evaluation.
@@ -44,88 +47,67 @@ pub(super) fn gains(name: &str, direction: Option<Direction>, evaluations: [&[&E
         .collect()
 }
 
-/// The results of all sources, the worst change first.
-pub(super) fn results(run: &Run) -> Vec<SourceResult<'_>> {
-    let metric = &run.held_out.metric;
+/// The results of all sources of a task.
+pub(super) fn results<'r>(run: &'r Run, of_task: &'r TaskResult) -> Vec<SourceResult<'r>> {
+    let metric = &of_task.metric;
+    let task = of_task.task.as_deref();
     let mut names = Vec::from_iter(run.reports().flat_map(|report| report.sources.keys()));
-    names.retain(|name| !run.facts.tasks.contains(name));
     names.sort_unstable();
     names.dedup();
+
+    // The sources of a mixture's training rows are its tasks, which have their own table.
+    let steps: &[Report] = if run.facts.tasks.is_empty() { run.comparable(Phase::Training) } else { &[] };
+    let sign = if run.facts.direction(metric) == Some(Direction::LowerIsBetter) { -1.0 } else { 1.0 };
 
     let mut results = vec![];
     for name in names {
         let held_out = summary(name, metric, &[], run.comparable(Phase::Evaluation));
-        let gain = run.held_out.source_gains.get(name).filter(|_| !held_out.is_empty());
-        let training = summary(name, "reward", run.comparable(Phase::Training), &[]);
+        let gain = of_task.source_gains.get(name).filter(|_| !held_out.is_empty());
+        let training = summary(name, TASK_REWARD, steps, &[]);
         if !held_out.is_empty() || !training.is_empty() {
-            results.push(SourceResult { name, held_out, gain, pass_at_k: pass_at_k(run, name), training });
+            let improvement = gain.map(|gain| sign * gain.change());
+            let pass_at_k = pass_at_k(run, metric, name);
+            results.push(SourceResult { name, task, held_out, gain, pass_at_k, training, improvement });
         }
     }
-
-    let sign = if run.facts.direction(metric) == Some(Direction::LowerIsBetter) { -1.0 } else { 1.0 };
-    let improvement = |result: &SourceResult| result.gain.map_or(f64::INFINITY, |gain| sign * gain.change());
-    results.sort_by(|a, b| improvement(a).total_cmp(&improvement(b)));
     results
 }
 
+/// Puts the worst change first.
+pub(super) fn sort(results: &mut [SourceResult]) {
+    let improvement = |result: &SourceResult| result.improvement.unwrap_or(f64::INFINITY);
+    results.sort_by(|a, b| improvement(a).total_cmp(&improvement(b)));
+}
+
 /// `pass@32: 0.4 → 0.5`
-fn pass_at_k(run: &Run, source: &str) -> Option<String> {
-    let prefix = format!("{}.pass@", run.held_out.metric);
+fn pass_at_k(run: &Run, metric: &str, source: &str) -> Option<String> {
+    let prefix = format!("{metric}.pass@");
     let sizes =
         run.evals.last()?.sources.get(source)?.keys().filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
     let k: usize = sizes.max()?;
     Some(format!("pass@{k}: {}", summary(source, &format!("{prefix}{k}"), &[], run.comparable(Phase::Evaluation))))
 }
 
-/// The tables of tasks and of sources; nothing for a run with one of each.
+/// A table for each task that has several sources.
 pub fn section(run: &Run) -> String {
-    by_task(run) + &by_source(run)
-}
-
-fn by_task(run: &Run) -> String {
-    if run.facts.tasks.is_empty() {
-        return String::new();
+    match &run.held_out.tasks[..] {
+        // A run without evaluations still has the training reward of each source.
+        [] => of_task(run, &TaskResult::default()),
+        tasks => tasks.iter().map(|task| of_task(run, task)).collect(),
     }
-    let evaluated = |task: &String| run.held_out.tasks.iter().position(|result| result.task == *task);
-    let mut tasks = Vec::from_iter(&run.facts.tasks);
-    tasks.sort_by_key(|task| evaluated(task).unwrap_or(usize::MAX));
-
-    let row = |task: &String| {
-        let result = evaluated(task).map(|position| &run.held_out.tasks[position]);
-        let gain = result.and_then(|result| result.gain.as_ref());
-        let evaluations = run.comparable(Phase::Evaluation);
-        vec![
-            format!("<bdi>{}</bdi>", escaped(task)),
-            result.and_then(|result| name_in_task(task, &result.metric)).map_or("not evaluated".into(), escaped),
-            result.map_or(String::new(), |result| Summary::of(&result.metric, &[], evaluations).to_string()),
-            gain.map_or(String::new(), Gain::to_string),
-            gain.map_or(String::new(), |gain| gain.prompts.to_string()),
-            summary(task, "reward", run.comparable(Phase::Training), &[]),
-        ]
-    };
-    let columns = [
-        ("task", "source"),
-        ("metric", "wide"),
-        ("held out", "n"),
-        ("change ± error", "n"),
-        ("prompts", "n wide"),
-        ("training reward", "n wide"),
-    ];
-    let note =
-        "The worst change comes first. The metric `reward` averages the rewards of all tasks, whose scales may differ.";
-    document::section("By task", note, &document::table(&columns, &Vec::from_iter(tasks.into_iter().map(row))))
 }
 
-fn by_source(run: &Run) -> String {
-    let results = results(run);
+fn of_task(run: &Run, task: &TaskResult) -> String {
+    let mut results = results(run, task);
+    sort(&mut results);
     if results.is_empty() {
         return String::new();
     }
 
-    let metric = escaped(&run.held_out.metric);
+    let metric = escaped(&task.metric);
     let columns = [
         ("source", "source"),
-        (&metric, if run.held_out.source_gains.is_empty() { "n" } else { "n wide" }),
+        (&metric, if task.source_gains.is_empty() { "n" } else { "n wide" }),
         ("change ± error", "n"),
         ("prompts", "n"),
         ("pass@k", "n wide"),
@@ -147,12 +129,13 @@ fn by_source(run: &Run) -> String {
             table(folded)
         );
     }
-    let note = if run.held_out.source_gains.is_empty() {
+    let note = if task.source_gains.is_empty() {
         ""
     } else {
         "The worst change comes first. By chance, one source in twenty moves by over two standard errors."
     };
-    document::section("By source", note, &content)
+    let title = task.task.as_ref().map_or("By source".into(), |task| format!("By source in {task}"));
+    document::section(&title, note, &content)
 }
 
 fn cells(result: SourceResult) -> [String; 6] {

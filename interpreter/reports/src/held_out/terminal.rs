@@ -5,7 +5,7 @@ use rlhf_graph::display::number::count;
 use serde::Deserialize;
 
 use super::sources::{self, SourceResult};
-use super::{Examples, HeldOut};
+use super::{Examples, TaskResult};
 use crate::run::Run;
 use crate::samples::Sample;
 
@@ -16,24 +16,27 @@ const END_CHARS: usize = 45;
 impl Run {
     /// The main evaluation metric of each source, the worst change first.
     pub fn source_lines(&self) -> Vec<(&'static str, String)> {
-        let mut results = sources::results(self);
+        let mut results = Vec::from_iter(self.held_out.tasks.iter().flat_map(|task| sources::results(self, task)));
         results.retain(|result| !result.held_out.is_empty());
+        sources::sort(&mut results);
+        let has_gains = results.iter().any(|result| result.gain.is_some());
         let further = results.split_off(results.len().min(MAX_SOURCES));
 
-        let line = |SourceResult { name, held_out, gain, pass_at_k, .. }| {
-            let mut text = format!("{}: {held_out}", on_one_line(name));
+        let line = |SourceResult { name, task, held_out, gain, pass_at_k, .. }| {
+            let task = task.map_or(String::new(), |task| format!(" in `{task}`"));
+            let mut text = format!("{}{task}: {held_out}", on_one_line(name));
             text.extend(pass_at_k.map(|figures| format!(", {figures}")));
             text.extend(gain.map(|gain| format!("  ({gain}, {}{})", count(gain.prompts, "prompt"), gain.caveat())));
             ("source", text)
         };
-        let order = if self.held_out.source_gains.is_empty() { "" } else { "; these have the worst changes" };
+        let order = if has_gains { "; these have the worst changes" } else { "" };
         let rest =
             (!further.is_empty()).then(|| ("source", format!("{} more are in the report{order}", further.len())));
         results.into_iter().map(line).chain(rest).collect()
     }
 }
 
-impl HeldOut {
+impl TaskResult {
     /// One prompt with its response before and after: of those that rose or that fell, whichever are more.
     pub fn example_lines(&self) -> Vec<(&'static str, String)> {
         let mut groups = Vec::from_iter(&self.groups);

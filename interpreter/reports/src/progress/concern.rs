@@ -1,7 +1,6 @@
 //! The reasons for which a run is going nowhere, each with the sentence that states its evidence.
 
 use rlhf_formats::reward_spread::RewardSpread;
-use rlhf_graph::HELD_MEASURE;
 use rlhf_graph::diag::{Code, Level};
 use rlhf_graph::display::number::{count, metric};
 
@@ -22,9 +21,16 @@ pub enum Concern {
     /// Nearly all held-out prompts get one response, although the reward treats their rows differently.
     ConstantAnswer { response: String, prompts: usize, all_prompts: usize },
     /// The metric `reward` has risen, and the measure has not. Each has its first and its latest value.
-    Exploited { reward: String, rewards: [f64; 2], measures: [f64; 2], response: Option<String> },
+    Exploited { reward: String, rewards: [f64; 2], measure: String, measures: [f64; 2], response: Option<String> },
     /// The mean log-probability of the chosen responses has fallen far.
     ChosenLessLikely { metric: String, values: [f64; 2] },
+}
+
+/// A concern, and the task of a mixture that it is about.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TaskConcern {
+    pub task: Option<String>,
+    pub concern: Concern,
 }
 
 /// A stretch of iterations in which nearly all groups were tied.
@@ -98,10 +104,10 @@ impl Concern {
                 "{prompts} of {all_prompts} held-out prompts get the same response, \"{}\", although they need different answers",
                 on_one_line(response)
             ),
-            Concern::Exploited { reward, rewards, measures, response } => {
+            Concern::Exploited { reward, rewards, measure, measures, response } => {
                 let example = response.as_deref().map(|text| format!(", for example by \"{}\"", on_one_line(text)));
                 format!(
-                    "`{reward}` has risen {}, but `{HELD_MEASURE}` went {}: the reward is probably being exploited{}",
+                    "`{reward}` has risen {}, but `{measure}` went {}: the reward is probably being exploited{}",
                     change(*rewards),
                     change(*measures),
                     example.unwrap_or_default()

@@ -1,7 +1,7 @@
 //! The guard that tells when a run is going nowhere, and whether the cause of such a warning has passed.
 //!
 //! It reads only what a run logs. So a resumed run judges its earlier iterations too, the verdict does not depend on the
-//! plan, and the report can repeat it.
+//! plan, and the report can repeat it. Each task of a mixture is judged as it would be alone.
 
 mod concern;
 mod results;
@@ -18,8 +18,9 @@ use crate::held_out::HeldOut;
 use crate::metrics::Phase;
 use crate::run::Run;
 use crate::summary::{FIRST_ITERATIONS, LAST_ITERATIONS, mean};
+use crate::tasks;
 use concern::MOSTLY_TRUNCATED;
-pub use concern::{Concern, Stall, TieLevel};
+pub use concern::{Concern, Stall, TaskConcern, TieLevel};
 pub use ties::Teaching;
 use ties::TieHistory;
 
@@ -32,15 +33,21 @@ pub struct ProgressGuard {
     teaching: Teaching,
     /// The iteration after which the run ends.
     pub last_iteration: usize,
-    ties: TieHistory,
+    /// One for each of [`tasks::all`].
+    tasks: Vec<TaskProgress>,
     /// The first and the latest reports, which are all that the comparisons need.
     run: Run,
-    /// Whether the previous evaluation after training began had one response to nearly all prompts.
-    was_constant: bool,
     /// The last evaluation of an earlier launch, until its rows have been read for `was_constant`.
     before_resuming: Option<Report>,
-    /// Each concern of this launch so far, as its code, its level and the name of its scorer, if it has one.
-    raised: BTreeSet<(Code, Level, Option<String>)>,
+    /// Each concern of this launch so far, as its task, its code, its level and the name of its scorer, if it has one.
+    raised: BTreeSet<(Option<String>, Code, Level, Option<String>)>,
+}
+
+struct TaskProgress {
+    name: Option<String>,
+    ties: TieHistory,
+    /// Whether the previous evaluation after training began had one response to nearly all prompts.
+    was_constant: bool,
 }
 
 impl ProgressGuard {
@@ -50,12 +57,16 @@ impl ProgressGuard {
         let steps = earlier.history.since_change(Phase::Training, &earlier.steps, usize::MAX);
         let evals = earlier.history.since_change(Phase::Evaluation, &earlier.evals, usize::MAX);
 
+        let start = |name: Option<&str>| TaskProgress {
+            name: name.map(String::from),
+            ties: TieHistory::default(),
+            was_constant: false,
+        };
         let mut guard = ProgressGuard {
             teaching,
             last_iteration,
-            ties: TieHistory::default(),
+            tasks: tasks::all(&earlier.facts).map(start).collect(),
             run: Run { facts: earlier.facts.clone(), evals: Vec::from_iter(evals.first().cloned()), ..Run::default() },
-            was_constant: false,
             before_resuming: evals.last().cloned(),
             raised: BTreeSet::new(),
         };
@@ -64,45 +75,68 @@ impl ProgressGuard {
     }
 
     /// The new concerns after an iteration.
-    pub fn after_iteration(&mut self, report: &Report) -> Vec<Concern> {
+    pub fn after_iteration(&mut self, report: &Report) -> Vec<TaskConcern> {
         self.record(report);
-        let mut concerns = Vec::from_iter(self.ties.stall(self.teaching));
-        concerns.extend(self.ties.constant_scorers(self.teaching, self.last_iteration));
-        concerns.extend(results::chosen_less_likely(&self.run));
+        let has_rewards = self.tasks.iter().any(|task| task.ties.has_rewards());
+
+        let mut concerns = vec![];
+        for TaskProgress { name, ties, .. } in &self.tasks {
+            // Without rewards of its own, a task cannot tell whether those of another are to blame for a missing gradient.
+            let stall = ties.stall(self.teaching).filter(|_| ties.has_rewards() || !has_rewards);
+            let found = stall.into_iter().chain(ties.constant_scorers(self.teaching, self.last_iteration));
+            for concern in found.chain(results::chosen_less_likely(&self.run, name.as_deref())) {
+                let task = name.clone().filter(|_| !matches!(concern, Concern::NoGradient { .. }));
+                concerns.push(TaskConcern { task, concern });
+            }
+        }
         self.new_among(concerns)
     }
 
     /// The new concerns after an evaluation. `read` returns the text of the stored rows of an iteration.
-    pub fn after_evaluation(&mut self, report: &Report, read: impl Fn(usize) -> String) -> Vec<Concern> {
-        if let Some(previous) = self.before_resuming.take().filter(|previous| previous.iteration < report.iteration) {
-            self.was_constant =
-                self.compare_with_first(&previous, &read) && self.run.held_out.common_response.is_some();
+    pub fn after_evaluation(&mut self, report: &Report, read: impl Fn(usize) -> String) -> Vec<TaskConcern> {
+        if let Some(previous) = self.before_resuming.take().filter(|previous| previous.iteration < report.iteration)
+            && self.compare_with_first(&previous, &read)
+        {
+            for task in self.tasks.iter_mut().filter(|task| self.run.evaluates(&previous, task.name.as_deref())) {
+                task.was_constant = results::constant_answer(&self.run, task.name.as_deref()).is_some();
+            }
         }
         if !self.compare_with_first(report, &read) {
             return vec![];
         }
 
-        // A model that learns labels often gives one of them for a while. It stays there if sampling finds no others.
-        let constant = results::constant_answer(&self.run);
-        let is_trapped = self.teaching == Teaching::RewardsOnly && self.ties.is_mostly_tied();
         let is_final = report.iteration == self.last_iteration && report.iteration >= LAST_ITERATIONS;
-        let is_lasting = self.was_constant || is_trapped || is_final;
-        self.was_constant = constant.is_some();
+        let mut concerns = vec![];
+        for task in self.tasks.iter_mut().filter(|task| self.run.evaluates(report, task.name.as_deref())) {
+            let name = task.name.as_deref();
 
-        // If the model never succeeds, it has no gain to explain, and the stall has said why.
-        let never_succeeds = matches!(
-            self.ties.stall(Teaching::RewardsOnly),
-            Some(Concern::Stalled(Stall { level: TieLevel::Lowest | TieLevel::Collapsed | TieLevel::Undecided, .. }))
-        );
+            // A model that learns labels often gives one of them for a while. It stays there if sampling finds no others.
+            let constant = results::constant_answer(&self.run, name);
+            let is_trapped = self.teaching == Teaching::RewardsOnly && task.ties.is_mostly_tied();
+            let is_lasting = task.was_constant || is_trapped || is_final;
+            task.was_constant = constant.is_some();
 
-        // An exploit is often one response to all prompts, and then it is the better explanation.
-        let about_responses = results::exploited(&self.run).or(constant.filter(|_| is_lasting && !never_succeeds));
-        self.new_among(about_responses.into_iter().chain(results::chosen_less_likely(&self.run)).collect())
+            // If the model never succeeds, it has no gain to explain, and the stall has said why.
+            let never_succeeds = matches!(
+                task.ties.stall(Teaching::RewardsOnly),
+                Some(Concern::Stalled(Stall {
+                    level: TieLevel::Lowest | TieLevel::Collapsed | TieLevel::Undecided,
+                    ..
+                }))
+            );
+
+            // An exploit is often one response to all prompts, and then it is the better explanation.
+            let about_responses =
+                results::exploited(&self.run, name).or(constant.filter(|_| is_lasting && !never_succeeds));
+            let found = about_responses.into_iter().chain(results::chosen_less_likely(&self.run, name));
+            concerns.extend(found.map(|concern| TaskConcern { task: task.name.clone(), concern }));
+        }
+        self.new_among(concerns)
     }
 
-    /// The rewards of the latest iterations; `None` for a program without a reward.
-    pub fn latest_rewards(&self) -> Option<RewardSpread> {
-        self.ties.latest(FIRST_ITERATIONS)
+    /// A task's rewards in the latest iterations; `None` for a program without a reward.
+    pub fn latest_rewards(&self, task: Option<&str>) -> Option<RewardSpread> {
+        self.tasks.iter().find(|progress| progress.name.as_deref() == task)?.ties.latest(FIRST_ITERATIONS)
     }
 
     /// Compares an evaluation with the first one. Returns false if it is the first.
@@ -117,7 +151,7 @@ impl ProgressGuard {
     }
 
     fn record(&mut self, report: &Report) {
-        self.ties.record(report);
+        self.tasks.iter_mut().for_each(|task| task.ties.record(report, &self.run.facts, task.name.as_deref()));
         if self.run.steps.len() == FIRST_ITERATIONS + LAST_ITERATIONS {
             self.run.steps.remove(FIRST_ITERATIONS);
         }
@@ -128,10 +162,10 @@ impl ProgressGuard {
         });
     }
 
-    fn new_among(&mut self, mut concerns: Vec<Concern>) -> Vec<Concern> {
-        concerns.retain(|concern| {
+    fn new_among(&mut self, mut concerns: Vec<TaskConcern>) -> Vec<TaskConcern> {
+        concerns.retain(|TaskConcern { task, concern }| {
             let scorer = if let Concern::ConstantScorer { name, .. } = concern { Some(name.clone()) } else { None };
-            self.raised.insert((concern.code(), concern.level(), scorer))
+            self.raised.insert((task.clone(), concern.code(), concern.level(), scorer))
         });
         concerns
     }
@@ -144,39 +178,66 @@ impl Run {
         let steps = self.history.since_change(Phase::Training, &self.steps, warning.iteration);
         let first_later = steps.partition_point(|report| report.iteration <= warning.iteration);
         let (earlier_steps, later_steps) = steps.split_at(first_later);
-        let is_evaluated_later = self.evals.last().is_some_and(|report| report.iteration > warning.iteration);
-        let has_later_responses = is_evaluated_later && self.held_out.has_sampled_rows;
+        let task = warning.task.as_deref();
+        let ties_of = |steps: &[Report]| TieHistory::of(steps, &self.facts, task);
+        let is_evaluated_later =
+            self.evals.iter().any(|report| report.iteration > warning.iteration && self.evaluates(report, task));
+        let has_later_responses =
+            is_evaluated_later && self.held_out.of(task).is_some_and(|result| result.has_sampled_rows);
         let has_later_steps = later_steps.len() >= FIRST_ITERATIONS;
 
         match code {
             Code::NothingLearnt => {
-                let ties = TieHistory::of(steps);
                 // Older runs have not logged the spread of their rewards.
-                let is_known = ties.has_rewards() || self.facts.step_rewards.is_empty();
-                is_known && ties.has_recovered(&TieHistory::of(earlier_steps))
+                let is_known =
+                    steps.iter().any(|report| !report.rewards.is_empty()) || self.facts.step_rewards.is_empty();
+                is_known && ties_of(steps).has_recovered(&ties_of(earlier_steps))
             }
-            Code::ConstantReward => TieHistory::of(later_steps).have_all_scorers_varied(),
+            Code::ConstantReward => ties_of(later_steps).have_all_scorers_varied(),
             Code::ResponsesTruncated => has_later_steps && are_mostly_finished(later_steps),
-            Code::ConstantAnswer => has_later_responses && results::constant_answer(self).is_none(),
-            Code::RewardExploited => has_later_responses && results::exploited(self).is_none(),
+            Code::ConstantAnswer => has_later_responses && results::constant_answer(self, task).is_none(),
+            Code::RewardExploited => has_later_responses && results::exploited(self, task).is_none(),
             // The likelihood of the chosen responses can recover while the model's own answers stay worse, so R433 stands.
             _ => false,
         }
     }
 
-    /// The latest warning of each code that a summary repeats, unless its cause has passed.
+    /// The latest warning of each code and task that a summary repeats, unless its cause has passed.
     pub fn standing_warnings(&self) -> Vec<&RunDiagnostic> {
         let mut codes = BTreeSet::new();
         let is_repeated = |warning: &&RunDiagnostic| REPEATED_CODES.iter().any(|code| warning.code == *code);
         let warnings = self.diagnostics.iter().rev().filter(|diagnostic| diagnostic.level == Level::Warning);
-        let latest = warnings.filter(is_repeated).filter(|warning| codes.insert(&warning.code));
+        let latest = warnings.filter(is_repeated).filter(|warning| codes.insert((&warning.code, &warning.task)));
         let mut standing = Vec::from_iter(latest.filter(|warning| !self.has_passed(warning)));
 
         // A short launch names a constant reward, which a longer one then reports as a stall.
-        if standing.iter().any(|warning| warning.code == Code::NothingLearnt) {
-            standing.retain(|warning| warning.code != Code::ConstantReward);
-        }
+        let stalls = standing.iter().filter(|warning| warning.code == Code::NothingLearnt);
+        let stalled_tasks = Vec::from_iter(stalls.map(|warning| warning.task.clone()));
+        standing.retain(|warning| warning.code != Code::ConstantReward || !stalled_tasks.contains(&warning.task));
         standing
+    }
+
+    /// Those warnings as lines of a summary.
+    pub fn warning_lines(&self) -> Vec<String> {
+        let standing = self.standing_warnings();
+        let lines_of = |code: &str| {
+            let of_code = standing.iter().filter(|warning| warning.code == code).map(|warning| {
+                (warning.task.as_deref(), format!("{code} after iteration {}: {}", warning.iteration, warning.message))
+            });
+            tasks::abridged(of_code.collect())
+        };
+        let mut seen = BTreeSet::new();
+        standing
+            .iter()
+            .map(|warning| warning.code.as_str())
+            .filter(|code| seen.insert(*code))
+            .flat_map(lines_of)
+            .collect()
+    }
+
+    /// Whether the report of an evaluation has any metric of a task. Tasks may be evaluated at different intervals.
+    fn evaluates(&self, report: &Report, task: Option<&str>) -> bool {
+        report.metrics.keys().any(|name| tasks::owns(&self.facts, task, name))
     }
 }
 

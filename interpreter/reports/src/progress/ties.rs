@@ -1,12 +1,13 @@
-//! The history of a run's rewards and gradients, in memory that does not grow with the run.
+//! The history of a task's rewards and of the run's gradients, in memory that does not grow with the run.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use rlhf_formats::reward_spread::RewardSpread;
-use rlhf_graph::Graph;
+use rlhf_graph::{Graph, MetricFacts};
 use rlhf_plan::job::Report;
 
 use super::concern::{Concern, Stall, TieLevel};
+use crate::tasks::owns;
 
 /// Iterations after which rewards that have never differed, or a missing gradient, are no longer chance.
 const MIN_ITERATIONS: usize = 5;
@@ -64,16 +65,17 @@ struct IterationRewards {
 }
 
 impl TieHistory {
-    pub fn of(steps: &[Report]) -> TieHistory {
+    pub fn of(steps: &[Report], facts: &MetricFacts, task: Option<&str>) -> TieHistory {
         let mut history = TieHistory::default();
-        steps.iter().for_each(|report| history.record(report));
+        steps.iter().for_each(|report| history.record(report, facts, task));
         history
     }
 
-    pub fn record(&mut self, report: &Report) {
+    pub fn record(&mut self, report: &Report, facts: &MetricFacts, task: Option<&str>) {
+        let is_own = |(name, _): &(&String, &RewardSpread)| owns(facts, task, name);
         let merge = |total: Option<RewardSpread>, spread| total.map_or(spread, |total| total.merged(spread));
         self.iterations += 1;
-        for (name, spread) in &report.scorers {
+        for (name, spread) in report.scorers.iter().filter(is_own) {
             self.scorers.insert(name.clone(), merge(self.scorers.get(name).copied(), *spread));
         }
 
@@ -82,13 +84,14 @@ impl TieHistory {
         let has_gradient = norms.is_empty() || norms.iter().any(|(_, norm)| **norm > Some(ZERO_GRADIENT));
         self.iterations_without_gradient = if has_gradient { 0 } else { self.iterations_without_gradient + 1 };
 
-        let Some(spread) = report.rewards.values().copied().reduce(RewardSpread::merged) else { return };
+        let rewards = report.rewards.iter().filter(is_own);
+        let Some(spread) = rewards.clone().map(|(_, spread)| *spread).reduce(RewardSpread::merged) else { return };
         self.overall = Some(merge(self.overall, spread));
         if self.iterations <= MIN_ITERATIONS {
             self.opening = Some(merge(self.opening, spread));
         }
 
-        let shares = report.rewards.keys().filter_map(|call| *report.metrics.get(&format!("{call}.truncated"))?);
+        let shares = rewards.filter_map(|(call, _)| *report.metrics.get(&format!("{call}.truncated"))?);
         self.recent.push_back(IterationRewards { spread, truncated: shares.fold(0.0, f64::max) });
         let has_enough = |recent: &VecDeque<IterationRewards>| {
             recent.iter().skip(1).fold(0, |sum: usize, kept| sum.saturating_add(kept.spread.responses)) >= MIN_RESPONSES

@@ -49,7 +49,7 @@ fn simulated_gain(sources: &[Source], score: fn(f64) -> f64, random: &mut Random
 
     let report = |iteration| Report { iteration, metrics: [(METRIC.into(), Some(0.0))].into(), ..Report::default() };
     let run = Run { evals: vec![report(0), report(1)], ..Run::default() };
-    HeldOut::read(&run, &[0, 1], |iteration| files[iteration].clone()).gains.remove(0)
+    HeldOut::read(&run, &[0, 1], |iteration| files[iteration].clone()).tasks.remove(0).gains.remove(0)
 }
 
 fn assert_covers(sources: &[Source]) {

@@ -1,5 +1,6 @@
 //! Integration tests of `rlhf-reports`.
 
 mod coverage;
+mod mixed_guards;
 mod pages;
 mod progress;

@@ -2,21 +2,20 @@
 
 use rlhf_formats::eval_row::EvalRow;
 use rlhf_formats::reward_spread::RewardSpread;
-use rlhf_graph::MetricFacts;
 use rlhf_plan::job::Report;
-use rlhf_reports::{Change, Concern, HeldOut, History, ProgressGuard, Run, RunDiagnostic, Stall, Teaching, TieLevel};
+use rlhf_reports::{Change, Concern, HeldOut, History, Run, RunDiagnostic, Stall, Teaching, TieLevel};
 
 use crate::coverage::Random;
+use crate::mixed_guards::MixedGuards;
 
 const LABELS: [&str; 4] = ["red", "green", "blue", "grey"];
 
-fn guard(teaching: Teaching, last_iteration: usize) -> ProgressGuard {
-    let facts = MetricFacts { eval_rewards: vec!["held_reward".into()], ..MetricFacts::default() };
-    ProgressGuard::new(teaching, last_iteration, &Run { facts, ..Run::default() })
+fn guard(teaching: Teaching, last_iteration: usize) -> MixedGuards {
+    MixedGuards::new(teaching, last_iteration, &[])
 }
 
 /// An iteration with a gradient, as a KL penalty or a critic gives one.
-fn iteration(iteration: usize, rewards: &[f64], group_size: usize) -> Report {
+pub fn iteration(iteration: usize, rewards: &[f64], group_size: usize) -> Report {
     let spread = RewardSpread::of(rewards, group_size).expect("there are rewards");
     let metrics = [("policy.grad_norm".into(), Some(1.0))].into();
     Report { iteration, metrics, rewards: [("roll".into(), spread)].into(), ..Report::default() }
@@ -120,10 +119,10 @@ fn guard_leaves_a_large_batch_with_few_informative_groups_alone() {
 }
 
 /// A held-out row with its label, and the model's response.
-type Answered<'a> = (&'a str, &'a str);
+pub type Answered<'a> = (&'a str, &'a str);
 
 /// The stored rows of an evaluation. The reward gives partial credit for a response that contains the label.
-fn evaluation(iteration: usize, answered: &[Answered]) -> (Report, String) {
+pub fn evaluation(iteration: usize, answered: &[Answered]) -> (Report, String) {
     let scores = |(label, response): &Answered| {
         let reward = if response.contains(label) { label.len() as f64 / response.len() as f64 } else { 0.0 };
         [("held_measure", f64::from(label == response)), ("held_reward", reward)]
@@ -147,7 +146,7 @@ fn evaluation(iteration: usize, answered: &[Answered]) -> (Report, String) {
 }
 
 /// 100 rows with equally frequent labels. `respond` takes a row's index and its label.
-fn balanced(respond: impl Fn(usize, &'static str) -> &'static str) -> Vec<Answered<'static>> {
+pub fn balanced(respond: impl Fn(usize, &'static str) -> &'static str) -> Vec<Answered<'static>> {
     (0..100).map(|row| (LABELS[row % 4], respond(row, LABELS[row % 4]))).collect()
 }
 
@@ -186,8 +185,8 @@ fn guard_names_a_constant_answer_across_a_resume() {
     let (report, rows) = evaluation(20, &balanced(|_, _| "red"));
     let read = |at: usize| stored.get(at / 10).map_or(&rows, |(_, rows)| rows).clone();
     let resumed_after = |evaluations: usize| {
-        let evals = stored[..evaluations].iter().map(|(report, _)| report.clone()).collect();
-        ProgressGuard::new(Teaching::RewardsOnly, 60, &Run { evals, ..Run::default() }).after_evaluation(&report, read)
+        let evals = Vec::from_iter(stored[..evaluations].iter().map(|(report, _)| report.clone()));
+        MixedGuards::new(Teaching::RewardsOnly, 60, &evals).after_evaluation(&report, read)
     };
 
     assert!(matches!(resumed_after(2)[..], [Concern::ConstantAnswer { .. }]));

@@ -57,6 +57,7 @@ use call_tokens::TokenTally;
 use gpu_usage::GpuUsage;
 use iteration_end::{OpenIteration, Totals, newest};
 use ledger::Ledger;
+use reward_spreads::RewardSpreads;
 use schedule::Schedule;
 
 /// One rank of a run. Each component owns its state; the loop passes it references to the others.
@@ -77,6 +78,7 @@ struct Rank<'a> {
     tokens: TokenTally,
     timeline: Timeline<'a>,
     guards: Guards<'a>,
+    reward_spreads: RewardSpreads,
 }
 
 /// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are cancelled, and the state is saved.

@@ -15,6 +15,7 @@ use super::Rank;
 use super::call_tokens::TokenTally;
 use super::gpu_usage::GpuUsage;
 use super::ledger::Ledger;
+use super::reward_spreads::RewardSpreads;
 use super::row_preparation::{RunReview, read_tables};
 use super::schedule::Schedule;
 use crate::expr::values_read;
@@ -177,6 +178,7 @@ impl<'a> Rank<'a> {
             ledger: Ledger::after_loading(setup.rank),
             timeline,
             guards: Guards::new(setup),
+            reward_spreads: RewardSpreads::new(setup),
         })
     }
 }

@@ -7,7 +7,7 @@ use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use serde::{Deserialize, Serialize};
 
-use super::{Rank, reward_spreads, sampling_health, source_rewards};
+use super::{Rank, sampling_health, source_rewards};
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::{Topic, pack_json, unpack_json};
@@ -40,7 +40,7 @@ impl Rank<'_> {
 
         let mut report = frame.report();
         source_rewards::add(setup, frame, &mut report)?;
-        reward_spreads::add(setup.graph, frame, &mut report)?;
+        self.reward_spreads.add(setup, frame, &mut report)?;
         let summary = Summary { samples: sample_lines(setup, frame)?, report, lengths: run_lengths(setup, frame)? };
         if setup.rank == reporter && reporter > 0 {
             self.comm.messages().send(Topic::Summary, &vec![pack_json(&[&summary])?], 0)?;

@@ -42,8 +42,8 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     Ok(lines.into_iter().map(|(_, line)| line).collect())
 }
 
-/// The rewards of each source's responses in the step's first call that has any, and the number of responses to a row.
-pub fn rewards_by_source<'a>(setup: &'a Setup, frame: &'a Frame) -> Result<(BTreeMap<&'a str, Vec<f64>>, usize)> {
+/// The rewards of each source's responses in the step's first call that has any.
+pub fn rewards_by_source<'a>(setup: &'a Setup, frame: &'a Frame) -> Result<BTreeMap<&'a str, Vec<f64>>> {
     let has_sources = setup.tables.iter().any(|table| table.sources.count() > 1);
     for id in setup.graph.order(Scope::Step).into_iter().filter(|_| has_sources) {
         let Some(call) = CallSamples::of(setup, frame, setup.graph.dag.node(id))? else { continue };
@@ -54,10 +54,10 @@ pub fn rewards_by_source<'a>(setup: &'a Setup, frame: &'a Frame) -> Result<(BTre
             rewards.entry(source).or_default().push(reward);
         }
         if rewards.values().flatten().any(|reward| reward.is_finite()) {
-            return Ok((rewards, call.rewards.len() / call.rows.len()));
+            return Ok(rewards);
         }
     }
-    Ok((BTreeMap::new(), 1))
+    Ok(BTreeMap::new())
 }
 
 /// The responses of a `generate` or `answer` call, with their rows and rewards.

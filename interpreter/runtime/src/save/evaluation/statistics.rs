@@ -67,10 +67,11 @@ pub(super) fn add_pass_at_k(graph: &Graph, eval: usize, rows: &mut [EvalRow], me
     }
 
     let is_pass_rate = |name: &str| rows.iter().filter_map(|row| row.value(name)).all(|x| x == 0.0 || x == 1.0);
-    let has_measure = graph.evals.iter().flat_map(|eval| &eval.metrics).any(|metric| metric.name == HELD_MEASURE);
-    let help = if !has_measure {
+    let mut logged = graph.evals.iter().flat_map(|eval| &eval.metrics).map(|metric| metric.name.as_str());
+    let measure = logged.find(|name| graph.written_name(name) == HELD_MEASURE);
+    let help = if measure.is_none() {
         "a `measure=` that returns true or false gives a pass rate"
-    } else if is_pass_rate(HELD_MEASURE) {
+    } else if measure.is_some_and(is_pass_rate) {
         "for the pass rate, read the pass@k of `held_measure`"
     } else {
         "the measure gives a pass rate if its function returns only true or false"
