@@ -50,7 +50,10 @@ pub fn allowed_row_faults(graph: &Graph, sources: &Sources) -> Vec<(String, Span
     });
     let datasets = graph.data.iter().flat_map(|data| [(UnseenMedia, data.span), (EmptyPrompt, data.path_span)]);
 
-    let allowed = calls.chain(datasets).filter(|(code, span)| allows(sources, *span, *code));
+    // An older run continues with the roles that it began with.
+    let is_older = graph.data.iter().any(|data| data.options.predates_message_check);
+    let is_allowed = |(code, span): &(Code, Span)| is_older && *code == UnknownRole || allows(sources, *span, *code);
+    let allowed = calls.chain(datasets).filter(is_allowed);
     allowed.map(|(code, span)| (code.into(), span)).collect()
 }
 

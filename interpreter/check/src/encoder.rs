@@ -122,7 +122,10 @@ impl Example {
         };
 
         let ending = if call.is_open_ended { Ending::Open } else { Ending::Closed };
-        if is_from_data && !call.allows_blanks && is_blank("".into(), borrowed(&response.source), ending) {
+        if is_from_data
+            && !call.allows_blanks
+            && is_blank(encoder.tokens, "".into(), borrowed(&response.source), ending)
+        {
             return Some(Err(Unusable::Blank));
         }
         let limits =

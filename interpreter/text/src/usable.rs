@@ -2,7 +2,7 @@
 
 use rlhf_graph::LongResponses;
 
-use crate::{Ending, Message, PLAIN_TEXT, TextOrChatRef};
+use crate::{Ending, Message, PLAIN_TEXT, TextOrChatRef, Tokenizer, empty_thought};
 
 /// The reason why a row is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,18 +75,36 @@ impl AnswerLimits {
 
 /// Whether a response has no answer to train on, or an answer without content. A response without an end token is only a
 /// beginning, which may be empty.
-pub fn is_blank(prompt: TextOrChatRef, response: TextOrChatRef, ending: Ending) -> bool {
+pub fn is_blank(tokenizer: &Tokenizer, prompt: TextOrChatRef, response: TextOrChatRef, ending: Ending) -> bool {
+    let has_content =
+        |answer: &Message| !says_nothing(tokenizer, &answer.text()) || answer.without(&["content"]).has_content();
     let has_blank_answer = |messages: &[Message]| {
         let mut answers = messages.iter().filter(|message| message.is_trained() || message.role() == PLAIN_TEXT);
-        !(answers.next().is_some_and(Message::has_content) && answers.all(Message::has_content))
+        !(answers.next().is_some_and(has_content) && answers.all(has_content))
     };
     match (prompt, response) {
         _ if ending == Ending::Open => false,
-        (_, TextOrChatRef::Text(text)) => text.trim().is_empty(),
+        (_, TextOrChatRef::Text(text)) => says_nothing(tokenizer, text),
         (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(last)) => match last.with_earlier_turns(prompt) {
             Some((_, response)) => has_blank_answer(&response.messages),
             None => has_blank_answer(&last.messages),
         },
         (_, TextOrChatRef::Chat(response)) => has_blank_answer(&response.messages),
+    }
+}
+
+/// Whether a text has only invisible characters, empty thoughts, and tokens such as the end token.
+fn says_nothing(tokenizer: &Tokenizer, mut text: &str) -> bool {
+    let is_invisible =
+        |c: char| c.is_whitespace() || matches!(c, '\0' | '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
+    loop {
+        text = text.trim_start_matches(is_invisible);
+        if text.starts_with(char::is_alphanumeric) {
+            return false;
+        }
+        match empty_thought(text).map(str::len).or_else(|| tokenizer.leading_framing_bytes(text)) {
+            Some(bytes) => text = &text[bytes..],
+            None => return text.is_empty(),
+        }
     }
 }

@@ -383,7 +383,12 @@ fn check(
             |found: &Diagnostic| request.submitted.is_none() && found.has_code_in(&rlhf_data::RowReview::CODES);
         let findings = session.check(graph, folder, Extent::Head, &mut sources, &());
         // An adapter that lies beside a model's weights does not change which model a run has begun with.
-        let is_settled = |found: &Diagnostic| earlier.is_some() && found.code == Code::UnusedCheckpointPart;
+        // An older run also continues with the roles that it began with.
+        let is_older = graph.data.iter().any(|data| data.options.predates_message_check);
+        let is_settled = |found: &Diagnostic| {
+            earlier.is_some()
+                && (found.code == Code::UnusedCheckpointPart || is_older && found.code == Code::UnknownRole)
+        };
         diagnostics.extend(findings.into_iter().filter(|found| !is_repeated(found) && !is_settled(found)));
 
         placement = match &earlier {

@@ -156,10 +156,13 @@ pub fn unusable_answer(call: RolloutCall, checks: AnswerChecks, frame: &Frame) -
     let verdict = |index: usize| {
         let response = TextOrChatRef::from(&written[index]);
         let prompt = prompts.get(index);
-        if checks.refuses_blanks && is_blank(prompt.map_or("".into(), Prompt::as_input), response, endings[index]) {
+        let tokenizer = call.setup.tokenizer(call.model);
+        if checks.refuses_blanks
+            && is_blank(tokenizer, prompt.map_or("".into(), Prompt::as_input), response, endings[index])
+        {
             return Some(Unusable::Blank);
         }
-        match call.setup.tokenizer(call.model).encode_example_with(prompt?.as_input(), response, endings[index]) {
+        match tokenizer.encode_example_with(prompt?.as_input(), response, endings[index]) {
             Ok(example) => limits(call, prompt?).kept_of_row(example.prompt.len(), &example.assistant).err(),
             Err(error) => (error.code == Code::ContextOverflow).then_some(Unusable::OverContext),
         }
@@ -260,7 +263,7 @@ fn tokenize(
             let errors = answer.warnings.extract_if(.., |found| found.level == Level::Error);
             refuse(call.setup, call.node, faults.into_iter().chain(errors), row_number(&rows, i))?;
         }
-        match blank_level.filter(|_| is_blank(prompts[i].as_input(), response.into(), endings[i])) {
+        match blank_level.filter(|_| is_blank(tokenizer, prompts[i].as_input(), response.into(), endings[i])) {
             Some(Level::Error) => return Err(of_row(Box::new(blank_answer(Level::Error)))),
             Some(level) => answer.warnings.push(blank_answer(level)),
             None => {}

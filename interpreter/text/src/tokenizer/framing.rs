@@ -18,6 +18,12 @@ impl Tokenizer {
         tokens.filter(|id| self.is_special(*id)).collect()
     }
 
+    /// The length of the framing token with which a text begins.
+    pub(crate) fn leading_framing_bytes(&self, text: &str) -> Option<usize> {
+        let tokens = self.framing.iter().filter_map(|id| self.text_of(*id));
+        tokens.filter(|token| !token.is_empty() && text.starts_with(token)).map(|token| token.len()).max()
+    }
+
     /// The special tokens that the template writes around the messages of a conversation without thoughts or tools.
     fn role_tokens(&self) -> Vec<u32> {
         // Some templates refuse a system message, or a second exchange.

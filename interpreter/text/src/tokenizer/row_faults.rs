@@ -12,6 +12,10 @@ use crate::Message;
 /// Roles that templates commonly know.
 const ROLES: [&str; 5] = ["system", "user", "assistant", "tool", "developer"];
 
+/// Names that datasets give to the assistant.
+const ASSISTANT_NAMES: [&str; 12] =
+    ["model", "bot", "chatbot", "chatgpt", "gpt", "gpt4", "gpt-4", "ai", "bard", "bing", "claude", "gemini"];
+
 impl Tokenizer {
     /// The errors of a row. Those about the fields of the response's messages are among the
     /// [`warnings`](super::EncodedExample::warnings) of its tokens.
@@ -27,8 +31,18 @@ impl Tokenizer {
         };
         let messages = || prompt.messages.iter().chain(answers.iter());
 
+        // A prompt for sampling may have its earlier answers under the template's own name for them, such as Gemma's `model`.
+        let is_history = |index: usize, role: &str| {
+            let is_named = |quote| self.template().is_some_and(|text| text.contains(&format!("{quote}{role}{quote}")));
+            response.is_none() && index + 1 < prompt.messages.len() && ['"', '\''].into_iter().any(is_named)
+        };
+        let misnamed = messages().map(Message::role).enumerate().find_map(|(index, role)| {
+            let is_answer = ASSISTANT_NAMES.iter().any(|name| name.eq_ignore_ascii_case(role));
+            (is_answer && !is_history(index, role)).then_some(role)
+        });
+
         let faults = [
-            messages().find_map(|message| self.misspelt_role(message.role())),
+            misnamed.map(misnamed_answer).or_else(|| messages().find_map(|message| self.misspelt_role(message.role()))),
             messages().find_map(|message| self.formatted_message(message)),
             self.double_bos(TextOrChatRef::Chat(&prompt)),
             self.dropped_from_prompt(&prompt),
@@ -75,6 +89,12 @@ impl Tokenizer {
         let message = format!("role `{role}` is not one this template knows");
         Some(Diagnostic::bare(Code::UnknownRole, message).help(format!("a similar one: `{similar}`")))
     }
+}
+
+/// D311 for an answer under another role. Many templates would render it, so it would stay in the prompt and not be trained.
+fn misnamed_answer(role: &str) -> Diagnostic {
+    let message = format!("a message with the role `{role}` would be read as a part of the prompt, not as an answer");
+    Diagnostic::bare(Code::UnknownRole, message).help("answers need the role `assistant`")
 }
 
 /// D339 if an answer has a weight that the loss mask cannot express.

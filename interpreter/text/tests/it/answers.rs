@@ -273,17 +273,47 @@ fn row_faults_include_two_bos_tokens() {
 }
 
 #[test]
+fn row_faults_include_an_answer_under_another_role() {
+    let any_role = "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}";
+    let gemma = format!("{{% set own = 'model' %}}{any_role}");
+    for (template, roles, is_refused) in [
+        (any_role, "user model", true),
+        (any_role, "user ChatGPT user", true),
+        (any_role, "user narrator", false),
+        (&gemma, "user model", true),
+        (&gemma, "user model user", false),
+    ] {
+        let prompt = Conversation::new(Vec::from_iter(roles.split(' ').map(|role| Message::new(role, "red"))));
+        let faults = with_template("tokenizer", template).row_faults((&prompt).into(), None);
+        assert_eq!(faults.iter().any(|fault| fault.code == "D311"), is_refused, "{roles}: {faults:?}");
+    }
+}
+
+#[test]
 fn answer_with_only_metadata_is_blank() {
+    let tokenizer = Tokenizer::load(&folder("tokenizer")).unwrap();
     let is_blank = |key: &str, value: Value| {
         let response = Conversation::new([Message::new("assistant", "").with(key, value)]);
-        rlhf_text::is_blank(TextOrChatRef::Text("q"), TextOrChatRef::Chat(&response), rlhf_text::Ending::Closed)
+        rlhf_text::is_blank(
+            &tokenizer,
+            TextOrChatRef::Text("q"),
+            TextOrChatRef::Chat(&response),
+            rlhf_text::Ending::Closed,
+        )
     };
     assert!(is_blank("language", json!("English")));
     assert!(is_blank("toxic", json!(false)));
     assert!(is_blank("turn_identifier", json!(101)));
     assert!(is_blank("tool_calls", json!([])));
 
+    let end = tokenizer.text_of(tokenizer.eos()[0]).unwrap();
+    for nothing in ["\u{200b} \u{feff}", "<think>\n\n</think>\n\n", &end, &format!("<think></think> {end}\n")] {
+        assert!(is_blank("content", json!(nothing)), "{nothing:?}");
+        assert!(!is_blank("content", json!(format!("{nothing}?"))), "{nothing:?}");
+    }
+
     assert!(!is_blank("content", json!("5")));
+    assert!(!is_blank("content", json!("<think>Add them.</think>")));
     assert!(!is_blank("refusal", json!("No.")));
     assert!(!is_blank("thinking", json!("Add them.")));
     assert!(!is_blank("function_call", json!({"name": "add"})));
