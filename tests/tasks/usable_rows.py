@@ -234,7 +234,7 @@ class Refusals(Program):
             row["completion"] = f"{row['prompt']} A cat."
         write_rows("demos.jsonl", rows)
         refusal = self.refusal("sft", "base=./model", "demos=demos.jsonl", "--iterations=1")
-        self.assertRegex(refusal, "`completion` repeats the prompt in 176 of 176 consecutive rows")
+        self.assertRegex(refusal, "`completion` repeats the prompt in 32 of 256 consecutive rows")
 
     def test_every_kind_of_blank_answer_is_left_out(self) -> None:
         masked = [*conversation("what?"), {"role": "assistant", "content": "no", "weight": 0}]

@@ -7,6 +7,7 @@ use rlhf_base::files::alike;
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{Column, Data, Elem};
 use rlhf_text::row::{Cells, Scalar};
+use rlhf_text::{Conversation, Message, PLAIN_TEXT};
 use serde_json::{Map, Value as Json};
 
 use crate::conversation::{CellError, conversation};
@@ -146,6 +147,12 @@ fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     if names.is_empty() { "nothing".into() } else { names.join(", ") }
 }
 
+/// The beginning of a text, quoted for a message.
+pub(crate) fn excerpt(text: &str) -> String {
+    let end = text.floor_char_boundary(2 * MAX_SHOWN);
+    format!("{:?}{}", &text[..end], if end < text.len() { "…" } else { "" })
+}
+
 /// Describes a cell, with its value if that is short.
 fn describe_cell(cell: &Json) -> String {
     match cell {
@@ -162,6 +169,10 @@ fn describe_cell(cell: &Json) -> String {
 /// Casts a cell to a type.
 fn scalar(elem: Elem, cell: &Json, images: ImageReader) -> std::result::Result<Scalar, CellError> {
     let cast = coerce::cast(elem, cell, &|| None);
+    let is_response = || {
+        let mut columns = images.row.part.iter().flat_map(|part| forms::response_columns(&part.data));
+        columns.any(|column| column.source == images.source)
+    };
     Ok(match (elem, cast.as_ref().unwrap_or(cell)) {
         (Elem::Float | Elem::Int, Json::Null) => Scalar::Num(f64::NAN),
         (Elem::Float, Json::Number(n)) => Scalar::Num(n.as_f64().unwrap_or(f64::NAN)),
@@ -172,6 +183,8 @@ fn scalar(elem: Elem, cell: &Json, images: ImageReader) -> std::result::Result<S
         (Elem::Bool, Json::Bool(b)) => Scalar::Bool(*b),
         (Elem::Text, Json::Null) => Scalar::Text(None),
         (Elem::Text, Json::String(text)) => Scalar::Text(Some(text.as_str().into())),
+        // A row without an answer is left out and counted, as one with a blank answer is.
+        (Elem::Chat, Json::Null) if is_response() => Scalar::Chat(Conversation::new([Message::new(PLAIN_TEXT, "")])),
         (Elem::Chat, cell) => {
             let row = &images.row.object;
             let chat = |source: &str, cell: &Json| {

@@ -11,7 +11,7 @@ use crate::{conversation, forms, path};
 const MISSING_VALUES: [&str; 12] =
     ["", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan"];
 /// Spreadsheet errors, which replace a number that could not be computed.
-const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"];
+pub(crate) const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"];
 
 /// Fits a row to the program's declaration. Headers are renamed to their declared spelling, a nested field such as
 /// `meta.answer` is copied to a top-level key of that name, and each declared cell is cast to its type if possible.

@@ -212,6 +212,8 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     };
     if fields.iter().any(is_content) {
         Ok(Message::of(fields))
+    } else if keys.contains_key(content_key) && standard_role(role) == "assistant" {
+        Ok(Message::of(fields).with("content", ""))
     } else if keys.contains_key(content_key) {
         Err(malformed(format!("`{content_key}` of message {number} is null"), EMPTY_MESSAGE_HELP))
     } else {

@@ -24,6 +24,8 @@ pub(crate) struct Reading {
     pub error: Option<Box<FormError>>,
     /// Whether the row has no prompt, so that the common beginning of its two texts serves as one.
     pub has_common_text_as_prompt: bool,
+    /// Whether a column of earlier turns was read.
+    pub has_history: bool,
     /// The use of each column that the file has. The normal form appends its own after them.
     pub columns: Vec<ColumnUse>,
     /// The parts of cells that are left out, as messages name them.

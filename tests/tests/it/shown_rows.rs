@@ -154,6 +154,36 @@ fn texts_that_repeat_their_prompt_are_refused_if_most_rows_do() {
 }
 
 #[test]
+fn repeated_prompts_are_told_from_mentions() {
+    let is_refused = |program: &str, source: &str, row: &dyn Fn(usize) -> Value| {
+        let rows = String::from_iter((0..40).map(|at| format!("{}\n", row(at))));
+        let ran = check(&Scene::with(&[("rows.jsonl", &rows)]), program, &[&format!("{source}=rows.jsonl")]);
+        ran.err.contains("repeats the prompt")
+    };
+
+    for (answer, expected) in [
+        ("Question: Name a pet.\nAnswer: A cat.", true),
+        ("Below is a task.\n\n### Instruction:\nName a pet.\n\n### Response:\nA cat.", true),
+        ("Name a pet...", false),
+        ("You said \"Name a pet.\" A cat.", false),
+        ("<think>\nName a pet.\nIdea: cats.</think>A cat.", false),
+        ("# Name a pet.\n\nA cat.", false),
+    ] {
+        let row = |at: usize| json!({"prompt": "Name a pet.", "completion": if at < 20 { "A cat." } else { answer }});
+        assert_eq!(is_refused("sft", "demos", &row), expected, "{answer}");
+    }
+    let history = |_| json!({"history": [["Hi", "Ho"]], "instruction": "Name a pet.", "output": "Name a pet. A cat."});
+    assert!(is_refused("sft", "demos", &history));
+
+    // A quarter of the rows is too many only if it tells the sides apart.
+    for (rejected_rows, expected) in [(0..0, true), (10..20, false)] {
+        let text = |repeats: bool, answer: &str| format!("{}{answer}", if repeats { "Name a pet. " } else { "" });
+        let row = |at: usize| json!({"prompt": "Name a pet.", "chosen": text(at < 10, "A cat."), "rejected": text(rejected_rows.contains(&at), "No.")});
+        assert_eq!(is_refused("dpo", "pairs", &row), expected);
+    }
+}
+
+#[test]
 fn completion_that_repeats_its_prompt_is_a_whole_conversation() {
     let row =
         json!({"prompt": "Q", "chosen": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}]});

@@ -15,6 +15,7 @@ pub(crate) mod last_answer;
 pub(crate) mod pairs;
 mod reader;
 mod table;
+pub(crate) mod transcript;
 mod word_boundary;
 
 use std::borrow::Cow;

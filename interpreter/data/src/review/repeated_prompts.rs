@@ -1,26 +1,34 @@
 //! D302: responses that are texts and contain their prompt.
 //!
-//! One such row proves nothing, since an answer may begin with the words of its question. So this judges blocks of consecutive
-//! rows, which also finds a source with this fault among others in one file.
+//! One such row proves nothing, since an answer may begin with the words of its question. So this judges every window of
+//! [`HEAD`] consecutive rows, which also finds a source with this fault among others in one file.
+
+use std::collections::VecDeque;
 
 use rlhf_graph::Data;
 use rlhf_graph::diag::{Code, Diagnostic};
+use rlhf_text::answer_of;
 use serde_json::Value as Json;
 
 use super::Place;
+use crate::cell::excerpt;
 use crate::conversation::role_and_text;
+use crate::forms::transcript::begins_turn;
 use crate::{HEAD, Row, forms};
-
-/// Beginnings of a text that is a whole conversation, rendered or as JSON.
-const OPENINGS: [&str; 9] = ["Human:", "User:", "USER:", "System:", "### ", "<|", "<s>", "[INST]", "[{"];
 
 /// Bytes of the shortest prompt that counts. Any answer may begin with a shorter one.
 const MIN_PROMPT_BYTES: usize = 6;
+/// Bytes of a response within which a repeated prompt begins.
+const MAX_PREAMBLE_BYTES: usize = 1024;
+/// The fewest repetitions that count if they are not the majority.
+const MIN_REPETITIONS: usize = 8;
+/// This many repetitions in succession show a source that has the fault throughout.
+const MIN_SUCCESSIVE: usize = 32;
 
-/// The first block of a dataset's rows in which most responses repeat their prompt.
+/// The first window of a dataset's rows in which too many responses repeat their prompt.
 pub(super) struct RepeatedPrompts<'a> {
     data: &'a Data,
-    /// The rows seen, up to the end of a faulty block.
+    /// The rows seen, up to the end of a faulty window.
     rows: usize,
     columns: Vec<ResponseColumn<'a>>,
 }
@@ -28,8 +36,8 @@ pub(super) struct RepeatedPrompts<'a> {
 struct ResponseColumn<'a> {
     name: &'a str,
     prompt: &'a str,
-    /// The rows of the current block in which it repeats the prompt.
-    repeating: Vec<Place>,
+    /// The rows of the current window in which it repeats the prompt: the index, the place and the response's beginning.
+    repeating: VecDeque<(usize, Place, String)>,
 }
 
 impl<'a> RepeatedPrompts<'a> {
@@ -37,63 +45,98 @@ impl<'a> RepeatedPrompts<'a> {
         let responses = forms::response_columns(data).filter(|_| !data.options.predates_message_check);
         let columns = responses.filter_map(|column| {
             let [prompt, _] = forms::prompt_and_response(data, &column.source)?;
-            Some(ResponseColumn { name: &column.source, prompt: prompt?, repeating: vec![] })
+            Some(ResponseColumn { name: &column.source, prompt: prompt?, repeating: VecDeque::new() })
         });
         RepeatedPrompts { data, rows: 0, columns: columns.collect() }
     }
 
     pub fn observe(&mut self, row: &Row) {
-        if self.rows.is_multiple_of(HEAD) {
-            if self.faulty_column().is_some() {
-                return;
-            }
-            self.columns.iter_mut().for_each(|column| column.repeating.clear());
+        if self.faulty_column().is_some_and(|column| self.rows >= HEAD || column.ends_in_succession()) {
+            return;
         }
-        self.rows += 1;
 
         for column in &mut self.columns {
-            let cells = row.object.get(column.prompt).zip(row.object.get(column.name));
-            if cells.is_some_and(|(prompt, response)| repeats(prompt, response)) {
-                column.repeating.push(Place::of(row));
+            column.repeating.pop_front_if(|(index, ..)| *index + HEAD == self.rows);
+            if let Some((_, text)) = column.exchange(row).filter(|(question, text)| repeats(question, text)) {
+                column.repeating.push_back((self.rows, Place::of(row), excerpt(text)));
             }
         }
+        self.rows += 1;
     }
 
-    /// An error if most rows of a block repeat their prompt.
+    /// An error if too many rows of a window repeat their prompt.
     pub fn error(&self) -> Option<Diagnostic> {
         let ResponseColumn { name, repeating, .. } = self.faulty_column()?;
+        let (_, place, text) = repeating.front()?;
 
         let path = &self.data.path;
         let message = format!(
             "`{name}` repeats the prompt in {} of {} consecutive rows of `{path}`, so the model would read it twice",
             repeating.len(),
-            (self.rows - 1) % HEAD + 1
+            self.rows.min(HEAD)
         );
         let help = format!(
-            "the first is {}; keep only the answer in `{name}`. If answers are meant to repeat their prompt, write them as \
-             lists of messages",
-            repeating[0].describe(path)
+            "the first is {}: {text}; keep only the answer in `{name}`. If answers are meant to repeat their prompt, write \
+             them as lists of messages",
+            place.describe(path)
         );
         Some(Diagnostic::error(Code::WrongColumnType, self.data.path_span, message).help(help))
     }
 
-    /// A column that repeats the prompt in most rows of the current block, and in more than one. A short last block
-    /// counts as a whole one, since a few rows prove nothing about a long file.
+    /// A column that repeats the prompt in half of the window's rows, or in many successive ones. An eighth is enough if
+    /// the other side of a pair seldom does, since the repetition then gives the preference away.
     fn faulty_column(&self) -> Option<&ResponseColumn<'a>> {
-        self.columns.iter().find(|column| column.repeating.len() > (self.rows.min(HEAD) / 2).max(1))
+        let rows = self.rows.min(HEAD);
+        self.columns.iter().find(|column| {
+            let count = column.repeating.len();
+            let is_one_sided = self.columns.iter().any(|other| 4 * other.repeating.len() < count);
+            let enough = rows.div_ceil(if is_one_sided { 8 } else { 2 });
+            count > (rows / 2).max(1) || count >= enough.max(MIN_REPETITIONS) || column.ends_in_succession()
+        })
     }
 }
 
-/// Whether a response that is a text has the last message of its prompt, and an answer after that.
-fn repeats(prompt: &Json, response: &Json) -> bool {
-    let question = prompt.as_array().map_or(Some(prompt), |messages| messages.last());
-    let question = question.and_then(|message| role_and_text(message).1).map(str::trim);
-    let (Some(question), Some(text)) = (question, role_and_text(response).1) else { return false };
+impl ResponseColumn<'_> {
+    fn ends_in_succession(&self) -> bool {
+        let first = self.repeating.iter().nth_back(MIN_SUCCESSIVE - 1);
+        first.zip(self.repeating.back()).is_some_and(|(first, last)| last.0 - first.0 < MIN_SUCCESSIVE)
+    }
 
-    // The beginning decides for nearly all rows, so that a large file is not searched.
-    let text = text.trim();
-    let is_suspect = text.starts_with(question) || OPENINGS.iter().any(|opening| text.starts_with(opening));
-    is_suspect
-        && question.len() >= MIN_PROMPT_BYTES
-        && text.split_once(question).is_some_and(|(_, answer)| !answer.is_empty())
+    /// The last question of a row and the response to it, if the file has that response as a text.
+    fn exchange<'r>(&self, row: &'r Row) -> Option<(&'r str, &'r str)> {
+        // Rows have few columns, so comparing their names is faster than hashing one.
+        let cell = |source: &str| row.object.iter().find(|(name, _)| *name == source).map(|(_, cell)| cell);
+        let prompt = cell(self.prompt)?;
+        let prompt = prompt.as_array().and_then(|messages| messages.last()).unwrap_or(prompt);
+
+        // A text after a history has become the last of several messages.
+        let response = cell(self.name)?;
+        let (question, response): (&Json, &Json) = match response.as_array().map(Vec::as_slice) {
+            Some([.., question, answer]) if row.reading.has_history => (question, answer),
+            Some([answer]) if row.reading.has_history => (prompt, answer),
+            _ => (prompt, response),
+        };
+        Some((role_and_text(question).1?.trim(), role_and_text(response).1?.trim()))
+    }
+}
+
+/// Whether a response has its question as a turn, and an answer after that. A mention does not count: within a sentence, a
+/// quotation, a block of code or a thought.
+fn repeats(question: &str, text: &str) -> bool {
+    if question.len() < MIN_PROMPT_BYTES || text.len() <= question.len() {
+        return false;
+    }
+    // This decides for nearly all rows. The standard library finds up to 32 bytes with SIMD.
+    let beginning = &question[..question.floor_char_boundary(32)];
+    if !text[..text.floor_char_boundary(MAX_PREAMBLE_BYTES)].contains(beginning) {
+        return false;
+    }
+    let Some((before, after)) = text.split_once(question) else { return false };
+
+    let is_whole = after.starts_with(['\n', '\r']) || after.starts_with(' ') && question.ends_with(['.', '?', '!']);
+    let is_labelled =
+        is_whole && before.trim_end().ends_with([':', '：', '>', ']']) && !after.trim_start().starts_with("</");
+    let is_turn = before.is_empty() || before.starts_with("[{") || is_labelled || begins_turn(after);
+    let is_in_thought = || !before.is_empty() && answer_of(before).is_empty();
+    is_turn && after.contains(char::is_alphanumeric) && !before.contains("```") && !is_in_thought()
 }

@@ -117,7 +117,7 @@ fn conversation_errors_name_the_message_and_its_field() {
         (json!([user, {"role": "assistant"}]), "message 2 has no `content` (it has `role`)"),
         (json!([{"text": "hi"}]), "message 1 has no `role` (it has `text`)"),
         (json!([{"role": 3, "content": "hi"}]), "`role` of message 1 is a number, not text"),
-        (json!([user, {"role": "assistant", "content": null}]), "`content` of message 2 is null"),
+        (json!([user, {"role": "user", "content": null}]), "`content` of message 2 is null"),
         (json!([user, {"role": "assistant", "content": 5}]), "`content` of message 2 is a number, not text"),
         (json!(["hi"]), "message 1 is text, not an object"),
         (

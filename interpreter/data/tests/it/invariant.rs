@@ -194,6 +194,9 @@ fn messages_that_would_be_lost_or_doubled_are_refused() {
     ] {
         assert_refused(DEMOS, &row, cause);
     }
+    let mut misnamed = chat("U:a A:b U:q A:x");
+    misnamed[3]["role"] = "bot".into();
+    assert_refused(LABELS, &json!({"messages": misnamed, "label": true}), "the role `bot`");
     assert_refused(PROMPTS, &json!({"history": chat("U:a A:b U:q"), "query": "q"}), "twice");
     assert_refused("prompt=title completion", &json!({"title": "t", "messages": chat("U:q A:x")}), "`title` would not");
 
@@ -216,6 +219,61 @@ fn unread_column_is_accepted_if_it_is_a_copy_or_is_turned_off() {
     let mut stored = dataset("jsonl", DEMOS);
     stored.options.predates_message_check = true;
     assert_eq!(table(&stored, &[row]).unwrap().rows(), 1);
+}
+
+#[test]
+fn prompt_text_that_would_be_dropped_is_refused() {
+    let input = json!({"prompt": "Translate:", "input": "Hund", "output": "dog"});
+    assert_refused(DEMOS, &input, "`train.input=input` appends it");
+    assert!(read(DEMOS, &json!({"prompt": "Translate: Hund", "input": "Hund", "output": "dog"})).is_ok());
+    assert!(read(PROMPTS, &input).is_ok());
+
+    let pair = |prompt: &str| json!({"prompt": prompt, "chosen": chat("U:Why? A:x"), "rejected": chat("U:Why? A:y")});
+    assert_refused(PAIRS, &pair("How?"), "`prompt` would not");
+    for (columns, prompt) in [(PAIRS, "User: Why?"), (PAIRS, "WHY"), ("prompt=none chosen rejected", "How?")] {
+        assert_eq!(read(columns, &pair(prompt)).unwrap(), "U:Why? | A:x | A:y");
+    }
+
+    let mut plain = dataset("jsonl", DEMOS);
+    plain.options.trl = Some(TextPrompts::Plain);
+    for (name, cell) in [("system", json!("s")), ("history", json!([["a", "b"]]))] {
+        let error = table(&plain, &[json!({"instruction": "q", "output": "x", name: cell})]).unwrap_err();
+        assert!(error.contains(&format!("`train.{name}=none` ignores")), "{error}");
+    }
+}
+
+#[test]
+fn common_beginning_of_a_pair_does_not_replace_its_question() {
+    let pair = |name: &str, question: &str, start: &str| json!({name: question, "chosen": format!("{start} x"), "rejected": format!("{start} y")});
+    let restated = pair("question", "Nile", "Nile is");
+    assert_eq!(read(PAIRS, &restated).unwrap(), "U:Nile | A:Nile is x | A:Nile is y");
+    assert_eq!(read(PAIRS, &pair("question", "Nile", "Q: Nile A:")).unwrap(), "P:Q: Nile A: | P: x | P: y");
+
+    assert_refused(PAIRS, &pair("ask", "Name a pet.", "It is"), "`train.prompt=ask` reads it");
+    assert!(read(PAIRS, &pair("note", "It is true.", "Q: Nile A:")).is_ok());
+    assert!(read(PAIRS, &pair("source", "web crawl", "It is")).is_ok());
+
+    let mut stored = dataset("jsonl", PAIRS);
+    stored.options.predates_message_check = true;
+    assert_eq!(table(&stored, &[restated]).unwrap().cells(0).unwrap()["prompt"], "Nile is");
+}
+
+#[test]
+fn answer_without_a_value_is_blank() {
+    let messages = json!([{"role": "user", "content": "q"}, {"role": "assistant", "content": null}]);
+    for (columns, row, expected) in [
+        (DEMOS, json!({"instruction": "q", "output": null}), "U:q | A:"),
+        (DEMOS, json!({"messages": messages}), "U:q | A:"),
+        (PAIRS, json!({"chosen": chat("U:q A:x"), "rejected": null}), "U:q | A:x | A:"),
+        (PAIRS, json!({"messages": chat("U:q A:x"), "rejected_response": null}), "U:q | A:x | A:"),
+    ] {
+        assert_eq!(read(columns, &row).unwrap(), expected, "{row}");
+    }
+
+    let rows = [json!({"prompt": "p"}), json!({"prompt": "q", "completion": "x"})];
+    let [_, Cells::Chat(answers)] = &all(&table(&dataset("jsonl", DEMOS), &rows).unwrap())[..] else { panic!() };
+    assert_eq!(answers[0].plain_text(), Some(""));
+    assert_refused(DEMOS, &rows[0], "has no column `completion`");
 }
 
 fn with_call(value: &str) -> Json {

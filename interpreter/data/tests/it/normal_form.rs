@@ -112,7 +112,7 @@ fn completion_is_the_last_answer_and_earlier_ones_are_trained_unless_it_is_label
 fn columns_that_a_data_form_ignores_are_listed() {
     for (row, ignored) in [
         (json!({"id": 1, "prompt": "a", "completion": "b", "Prompt": "c", "note": null}), &["id", "Prompt"][..]),
-        (json!({"prompt": "other", "messages": dialogue(&["a", "b"])}), &["prompt"]),
+        (json!({"prompt": "why not", "messages": dialogue(&["Why, not?", "b"])}), &["prompt"]),
         (json!({"system": "S", "text": "a", "tools": [{"name": "f"}]}), &["system", "tools"]),
         (json!({"question": "a", "context": "c", "history": "of Rome", "answer": "b"}), &["context", "history"]),
     ] {
@@ -132,8 +132,20 @@ fn ambiguous_columns_are_named_with_the_choices() {
 
 #[test]
 fn null_in_a_declared_column_is_not_filled_from_another() {
-    let error = read_file("jsonl", r#"{"prompt": "a", "completion": null, "answer": "b"}"#, DEMOS).err().unwrap();
-    assert!(error.message.contains("`completion` has no value"), "{}", error.message);
+    let read = read(&json!({"prompt": "a", "completion": null, "answer": "b"}), DEMOS);
+    assert_eq!(read.turns(), ["user: a", "plain text: "]);
+}
+
+#[test]
+fn spreadsheet_error_is_a_blank_answer_and_other_damage_is_refused() {
+    for (cell, answer) in [("#NAME?", ""), ("#N/A", ""), ("N/A", "N/A"), ("None", "None"), ("#1", "#1")] {
+        let read = read_file("csv", &format!("question,answer\na,{cell}\n"), DEMOS).unwrap();
+        assert_eq!(read.turns()[1], format!("assistant: {answer}"));
+    }
+    for (row, cause) in [("#NAME?,b", "a spreadsheet's error"), ("a,[{'role': 'assis", "a broken list of messages")] {
+        let error = read_file("csv", &format!("prompt,completion\n{row}\n"), DEMOS).err().unwrap();
+        assert!(error.message.contains(cause), "{}", error.message);
+    }
 }
 
 #[test]

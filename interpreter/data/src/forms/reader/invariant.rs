@@ -3,17 +3,24 @@
 //!
 //! It is checked on the result of any reader, against the cells of the file, so that a reader's mistake is a refusal.
 
-use rlhf_graph::{Column, NO_DATA};
+use std::sync::LazyLock;
+
+use regex::Regex;
+use rlhf_graph::{Column, DataFormat, NO_DATA};
 use rlhf_text::PLAIN_TEXT;
 use serde_json::Value as Json;
 
 use super::{Cell, FormReader, PromptOrigin, Result, is_message, listed, parsed, wrong_messages};
 use crate::advice;
-use crate::conversation::role_and_text;
+use crate::cell::excerpt;
+use crate::conversation::{parse_container, role_and_text};
 use crate::forms::table::{COMPLETIONS, FORMS, HISTORY, INPUTS, Layout, REJECTED_VARIANTS, SYSTEMS};
-use crate::forms::{is_mapped_addition, is_normal};
+use crate::forms::{is_mapped_addition, is_normal, transcript};
 use crate::headers::{is_declared, is_same_name};
 use crate::reading::{ColumnUse, FormError};
+
+/// The roles of which it is known whether they are answers.
+const KNOWN_ROLES: [&str; 7] = ["system", "developer", "user", "assistant", "tool", "function", "ipython"];
 
 impl<'r> FormReader<'r> {
     /// Drops the error of a check if a cell is missing or malformed, since that is reported for its own column.
@@ -38,7 +45,10 @@ impl<'r> FormReader<'r> {
             return Ok(());
         }
 
-        if self.has_history {
+        if matches!(self.data.format, DataFormat::Csv | DataFormat::Xlsx) {
+            self.response_columns().chain([self.prompt]).try_for_each(|column| self.check_damage(column))?;
+        }
+        if self.reading.has_history {
             self.check_last_turn()?;
         }
         self.cells().try_for_each(|cell| match self.reading.columns[cell.index] {
@@ -46,6 +56,25 @@ impl<'r> FormReader<'r> {
             ColumnUse::Ignored if !cell.value.is_number() => self.check_unread(cell),
             _ => Ok(()),
         })
+    }
+
+    /// Refuses a text that a spreadsheet has damaged: an error in its place, or a list of messages that is cut short.
+    fn check_damage(&self, column: &Column) -> Result<()> {
+        static MESSAGES: LazyLock<Regex> =
+            LazyLock::new(|| rlhf_text::pattern(r#"^\[\s*\{\s*["'](?:role|content|from)["']\s*:"#));
+
+        let Some(text) = self.normal_cell(column).and_then(|cell| role_and_text(cell).1) else { return Ok(()) };
+        let (problem, help) = if self.is_spreadsheet_error(text) {
+            (
+                "is a spreadsheet's error",
+                "a text that begins with `=`, `+` or `-` needs a cell that is formatted as text",
+            )
+        } else if text.starts_with('[') && MESSAGES.is_match(text) && parse_container(text).is_none() {
+            ("is a broken list of messages", "a spreadsheet truncates long cells; write the rows as JSON Lines")
+        } else {
+            return Ok(());
+        };
+        Err(wrong_messages(format!("`{}` {problem}: {}", column.source, excerpt(text)), help))
     }
 
     fn check_opening(&self, column: &Column) -> Result<()> {
@@ -107,6 +136,11 @@ impl<'r> FormReader<'r> {
 
         // A reader may leave out the last answer, or what follows it, if the status line says so.
         let lost = self.first_lost(messages);
+        let mut lost_roles = messages[lost..].iter().map(|message| role_and_text(message).0);
+        if let Some(role) = lost_roles.find(|role| !KNOWN_ROLES.contains(role)) {
+            let problem = format!("`{}` has a message with the role `{role}` that would be left out", cell.name);
+            return Err(wrong_messages(problem, "answers need the role `assistant`; remove any other such message"));
+        }
         let answers = messages[lost..].iter().filter(|message| role_and_text(message).0 == "assistant").count();
         let is_announced = !self.reading.ignored_parts.is_empty() && [0, messages.len() - lost].contains(&answers);
         if lost == messages.len() || is_announced { Ok(()) } else { Err(self.lost_message(cell, lost)) }
@@ -131,7 +165,18 @@ impl<'r> FormReader<'r> {
         let is_missing = |role: Option<&str>| !self.has_texts_of(&parsed(cell.value), role);
         let ignoring = |name: &str| format!("{} ignores the column", advice::setting(self.data, name, NO_DATA));
 
-        let (cause, help) = if is_addition(SYSTEMS) {
+        let text = cell.value.as_str();
+        let is_document = self.prompt_origin == PromptOrigin::Split && !self.reading.has_common_text_as_prompt;
+        let is_for_chat = |names: &[&str]| is_addition(names) && !is_chat() && !is_document && is_missing(None);
+        let reading_as = |name: &str| advice::setting(self.data, name, cell.name);
+
+        let (cause, help) = if is_for_chat(SYSTEMS) || is_for_chat(HISTORY) && is_list() {
+            let name = if is_addition(SYSTEMS) { "system" } else { "history" };
+            (
+                "the prompt is plain text, which has no roles",
+                format!("put its text into the prompt; {}", ignoring(name)),
+            )
+        } else if is_addition(SYSTEMS) {
             if !(is_chat() && (cell.value.is_string() || is_list()) && is_missing(Some("system"))) {
                 return Ok(());
             }
@@ -143,13 +188,50 @@ impl<'r> FormReader<'r> {
             (cause, format!("write the whole conversation as a list of messages; {}", ignoring("history")))
         } else if is_mapped(INPUTS[0]) && is_missing(None) {
             ("an input is added only to a prompt that is a text", "put it into the user's message".into())
-        } else if cell.name == self.prompt.source && (is_mapped("prompt") || is_list()) && is_missing(None) {
+        } else if is_addition(&INPUTS[..1]) && text.is_some() && self.has_no_use_for_input() && is_missing(None) {
+            let help = format!("{} appends it to the prompt; {}", reading_as("input"), ignoring("input"));
+            ("only an `instruction` is continued by it", help)
+        } else if cell.name == self.prompt.source
+            && is_missing(None)
+            && (is_mapped("prompt") || is_list() || text.is_some_and(|text| !self.has_variant_of(text)))
+        {
             let cause = "another column has the whole conversation, with a different prompt";
-            (cause, "keep one of the two prompts".into())
+            (cause, format!("keep one of the two prompts; {}", ignoring("prompt")))
+        } else if self.may_be_prompt_of_pair(cell) && is_missing(None) {
+            let help = format!("{} reads it as the prompt; {}", reading_as("prompt"), ignoring("prompt"));
+            ("the common beginning of the two responses is taken for the prompt", help)
         } else {
             return self.check_unread_form(cell);
         };
-        Err(wrong_messages(format!("`{}` would not reach the model: {cause}", cell.name), &help))
+        let value = text.map_or(String::new(), |text| format!(". It is {}", excerpt(text)));
+        Err(wrong_messages(format!("`{}` would not reach the model: {cause}{value}", cell.name), &help))
+    }
+
+    /// Whether only the prompt could use an `input`. A reward may give it to a program that the model wrote.
+    fn has_no_use_for_input(&self) -> bool {
+        self.prompt_origin == PromptOrigin::Column
+            && self.response_columns().next().is_some()
+            && !self.data.has_python_reward
+    }
+
+    /// Whether a text is a question of the conversation in another case or punctuation, abridged, or within a template.
+    fn has_variant_of(&self, text: &str) -> bool {
+        let letters = |text: &str| text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+        let given = letters(text);
+        let is_variant = |own: &str| text.contains(own) || letters(own).contains(&given);
+        self.normal_form().any(|message| role_and_text(message).0 != "assistant" && any_text(message, &is_variant))
+    }
+
+    /// Whether a cell looks more like a pair's prompt than the common beginning of its responses does.
+    fn may_be_prompt_of_pair(&self, cell: Cell) -> bool {
+        if !self.reading.has_common_text_as_prompt || self.prompt.source == NO_DATA || is_declared(self.data, cell.name)
+        {
+            return false;
+        }
+        let is_sentence =
+            |text: &str| text.ends_with(['？', '。']) || text.contains(' ') && text.ends_with(['.', '?', '!']);
+        let common = self.normal_cell(self.prompt).and_then(|prompt| role_and_text(prompt).1);
+        cell.value.as_str().is_some_and(|text| is_sentence(text.trim())) && !common.is_some_and(transcript::has_turns)
     }
 
     /// Refuses a conversation or a question that is unread because another column took precedence, unless the user chose that.

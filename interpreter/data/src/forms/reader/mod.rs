@@ -16,7 +16,7 @@ mod tool_calls;
 use std::borrow::Cow;
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{Column, Data, DataFormat, Elem, TextPrompts};
+use rlhf_graph::{Column, Data, DataFormat, Elem, NO_DATA, TextPrompts};
 use rlhf_text::{Message, PLAIN_TEXT, as_text, prefix};
 use serde_json::{Map, Value as Json, json};
 
@@ -24,7 +24,7 @@ use super::table::{
     ALPACA, CHOSEN, COMPLETIONS, FORMS, Form, HISTORY, INPUTS, LABELS, Layout, REJECTED, REJECTED_BESIDE_MESSAGES,
     SYSTEMS,
 };
-use super::{EARLIER_MESSAGES, column};
+use super::{EARLIER_MESSAGES, column, transcript};
 use crate::conversation::{self, CellError, UNSPLIT_CALL, parse_text, role_and_text};
 use crate::headers::{is_declared, is_same_name};
 use crate::reading::{ColumnUse, FormError, Reading, is_blank};
@@ -34,6 +34,9 @@ type Result<T> = std::result::Result<T, FormError>;
 
 /// The roles with which a conversation or a response may begin.
 const ROLES: [&str; 8] = ["system", "developer", "user", "assistant", "tool", "human", "gpt", "function_call"];
+
+/// The value of a cell that stands for an empty text.
+static EMPTY: Json = Json::String(String::new());
 
 /// A cell of the file.
 #[derive(Clone, Copy)]
@@ -68,25 +71,13 @@ pub(super) struct FormReader<'r> {
     /// The cells of the normal form so far, by their names in the file.
     normal: Vec<(&'r str, Cow<'r, Json>)>,
     prompt_origin: PromptOrigin,
-    /// Whether a column of earlier turns was read.
-    has_history: bool,
 }
 
 impl<'r> FormReader<'r> {
     pub fn new(data: &'r Data, prompt: &'r Column, row: &'r Map<String, Json>, reading: &'r mut Reading) -> Self {
         let label = data.columns.iter().find(|column| column.name == "label" && column.elem == Elem::Bool);
         let responses = ["completion", "chosen", "rejected"].map(|name| column(data, name));
-        FormReader {
-            data,
-            prompt,
-            responses,
-            label,
-            row,
-            reading,
-            normal: vec![],
-            prompt_origin: PromptOrigin::Split,
-            has_history: false,
-        }
+        FormReader { data, prompt, responses, label, row, reading, normal: vec![], prompt_origin: PromptOrigin::Split }
     }
 
     /// Returns the cells of the normal form. An error is stored in the [`Reading`], and reported once, for the prompt column.
@@ -289,7 +280,7 @@ impl<'r> FormReader<'r> {
 
     /// Reads a pair whose two sides begin with their prompt. Returns whether it is such a pair.
     fn split_pair(&mut self, pair: [&'r Column; 2]) -> Result<bool> {
-        let Some((chosen, rejected)) = self.response(pair[0], CHOSEN)?.zip(self.response(pair[1], REJECTED)?) else {
+        let Some((chosen, rejected)) = self.answer(pair[0], CHOSEN)?.zip(self.answer(pair[1], REJECTED)?) else {
             return Ok(false);
         };
 
@@ -315,8 +306,16 @@ impl<'r> FormReader<'r> {
 
         // The common prefix is no prompt if another column has one: two answers may begin alike.
         let common = prefix::common_text(chosen, rejected);
+        // They may even begin with the words of their question, so the prefix must have that as a turn of its own.
+        let accepts_any_prefix = self.data.options.predates_message_check
+            || self.data.options.trl == Some(TextPrompts::Plain)
+            || self.prompt.source == NO_DATA;
+        let is_in_prefix = |question: &str| {
+            let mut ends = common.match_indices(question).map(|(start, _)| start + question.len());
+            ends.any(|end| accepts_any_prefix || question.is_empty() || transcript::begins_turn(&common[end..]))
+        };
         let is_separate_prompt = |(form, cell): (&Form, Cell)| {
-            form.layout != Layout::Document && cell.value.as_str().is_none_or(|text| !common.contains(text.trim()))
+            form.layout != Layout::Document && cell.value.as_str().is_none_or(|text| !is_in_prefix(text.trim()))
         };
         if common.is_empty() || self.forms().any(is_separate_prompt) {
             return None;
@@ -362,7 +361,7 @@ impl<'r> FormReader<'r> {
         let mut has_trl_names = self.declared(self.prompt).is_some() && self.mapped("prompt").is_none();
         for (column, other_names) in responses {
             if let Some(column) = column
-                && let Some(cell) = self.response(column, other_names)?
+                && let Some(cell) = self.answer(column, other_names)?
             {
                 has_trl_names &= cell.name == column.source && self.mapped(&column.name).is_none();
                 let answer = self.take(cell);
@@ -509,7 +508,7 @@ impl<'r> FormReader<'r> {
         let messages = turns.map(Vec::into_flattened).or_else(|| conversation::written_messages(&history).ok());
         if messages.is_some() {
             self.reading.mark(cell.index);
-            self.has_history = true;
+            self.reading.has_history = true;
         }
         messages.unwrap_or_default()
     }
@@ -583,7 +582,6 @@ impl<'r> FormReader<'r> {
 impl<'r> FormReader<'r> {
     fn cells(&self) -> impl Iterator<Item = Cell<'r>> + use<'r> {
         // A workbook cannot tell an empty text from a missing one.
-        static EMPTY: Json = Json::String(String::new());
         let is_workbook = self.data.format == DataFormat::Xlsx;
 
         let cells = self.row.iter().enumerate().map(move |(index, (name, value))| Cell {
@@ -665,9 +663,30 @@ impl<'r> FormReader<'r> {
         }
     }
 
+    /// Like [`Self::response`], but a cell without a value is an empty text: null, or a spreadsheet's error such as `#NAME?`.
+    fn answer(&self, column: &Column, other_names: &'static [&'static str]) -> Result<Option<Cell<'r>>> {
+        if let Some(cell) = self.response(column, other_names)? {
+            let is_error = cell.value.as_str().is_some_and(|text| self.is_spreadsheet_error(text));
+            return Ok(Some(if is_error { Cell { value: &EMPTY, ..cell } } else { cell }));
+        }
+
+        let is_synonym = |name: &str| other_names.iter().any(|other| is_same_name(name, other));
+        let null = self.row.iter().enumerate().find(|(_, (name, value))| {
+            value.is_null() && (**name == column.source || self.accepts_other_names(column) && is_synonym(name))
+        });
+        Ok(null.map(|(index, (name, _))| Cell { index, name, value: &EMPTY }))
+    }
+
+    /// Whether a text is what a spreadsheet exports in place of a cell that it took for a formula.
+    fn is_spreadsheet_error(&self, text: &str) -> bool {
+        self.data.format == DataFormat::Csv
+            && !self.data.options.predates_message_check
+            && (text == "#N/A" || coerce::ERRORS.contains(&text))
+    }
+
     /// The conversation that ends with the preferred answer, in a pair of ms-swift.
     fn preferred_conversation(&self) -> Option<Cell<'r>> {
-        self.find(REJECTED_BESIDE_MESSAGES).next()?;
+        self.row.keys().find(|name| REJECTED_BESIDE_MESSAGES.iter().any(|rejected| is_same_name(name, rejected)))?;
         self.forms().find(|(form, _)| form.layout == Layout::Conversation).map(|(_, cell)| cell)
     }
 
