@@ -1,6 +1,8 @@
 //! Normalizes two CSV variants that the `csv` crate misreads: spaces between a separator and an opening quote, and
-//! backslash-escaped quotes as Spark and MySQL write them.
+//! backslash-escaped quotes as Spark and MySQL write them. It also ends every row with `\n`, by which that crate counts lines,
+//! and notes the misplaced quotes that it would accept.
 
+use std::collections::VecDeque;
 use std::io::{Read, Result};
 
 /// A reader that rewrites these variants to standard CSV.
@@ -13,7 +15,13 @@ pub(crate) struct Normalizer<R> {
     escaped: bool,
     /// The last byte was a backslash that may escape a quote.
     after_backslash: bool,
+    /// The last byte was a carriage return that ended a row.
+    after_return: bool,
     state: CellState,
+    /// The index of the current cell in its row.
+    cell: usize,
+    /// The cells that open a quote and do not end with its closing one: an offset in the output, and the cell's index.
+    pub misquoted: VecDeque<(u64, usize)>,
     /// Pending spaces that may still be dropped.
     pending_spaces: usize,
     /// The normalized text of the last chunk.
@@ -33,6 +41,8 @@ enum CellState {
     Quoted,
     /// After a quote that closes the cell, or escapes the next one.
     Closed,
+    /// In the spaces after a closing quote.
+    Padded,
 }
 
 impl<R: Read> Normalizer<R> {
@@ -43,7 +53,10 @@ impl<R: Read> Normalizer<R> {
             spaced,
             escaped,
             after_backslash: false,
+            after_return: false,
             state: CellState::Start,
+            cell: 0,
+            misquoted: VecDeque::new(),
             pending_spaces: 0,
             output: vec![],
             output_position: 0,
@@ -53,6 +66,16 @@ impl<R: Read> Normalizer<R> {
     }
 
     fn push(&mut self, byte: u8) {
+        // Most bytes are within a cell and have no meaning.
+        let is_special = matches!(byte, b'"' | b'\\' | b'\n' | b'\r') || byte == self.separator;
+        if !is_special && !self.after_backslash && matches!(self.state, CellState::Bare | CellState::Quoted) {
+            self.output.push(byte);
+            return;
+        }
+
+        if std::mem::take(&mut self.after_return) && byte == b'\n' {
+            return;
+        }
         if self.escaped && self.state == CellState::Quoted {
             if self.after_backslash {
                 self.after_backslash = false;
@@ -83,11 +106,19 @@ impl<R: Read> Normalizer<R> {
             (CellState::Start | CellState::Closed, b'"') => CellState::Quoted,
             (CellState::Quoted, b'"') => CellState::Closed,
             (CellState::Quoted, _) => CellState::Quoted,
-            _ if ends_cell => CellState::Start,
-            (CellState::Closed, _) => CellState::Closed,
+            _ if ends_cell => {
+                self.cell = if byte == self.separator { self.cell + 1 } else { 0 };
+                self.after_return = byte == b'\r';
+                CellState::Start
+            }
+            (CellState::Closed | CellState::Padded, b' ' | b'\t') => CellState::Padded,
+            (CellState::Closed | CellState::Padded, _) => {
+                self.misquoted.push_back((self.bytes_returned + self.output.len() as u64, self.cell));
+                CellState::Bare
+            }
             _ => CellState::Bare,
         };
-        self.output.push(byte);
+        self.output.push(if self.after_return { b'\n' } else { byte });
     }
 }
 
@@ -101,6 +132,9 @@ impl<R: Read> Read for Normalizer<R> {
             self.bytes_read += read as u64;
             chunk[..read].iter().for_each(|byte| self.push(*byte));
             if read == 0 {
+                if std::mem::replace(&mut self.state, CellState::Start) == CellState::Quoted {
+                    self.misquoted.push_back((self.bytes_returned - 1, self.cell));
+                }
                 if self.pending_spaces == 0 {
                     return Ok(0);
                 }

@@ -39,7 +39,8 @@ pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool
             return Err(too_long(data, line_number));
         }
 
-        if line_number == 1 && bytes.starts_with(BOM) {
+        // Files that were joined have one at each of their beginnings.
+        if bytes.starts_with(BOM) {
             bytes.drain(..BOM.len());
         }
         let start = offset + (bytes_read - bytes.len()) as u64;

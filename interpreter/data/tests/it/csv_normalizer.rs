@@ -21,7 +21,7 @@ fn normalize(text: &str, spaced: bool) -> String {
 fn normalizer_drops_spaces_before_an_opening_quote() {
     let text = "a, \"b,  \"\"c\"\",  d\"\n  \"e\" , f \"g\"\n  ";
     assert_eq!(normalize(text, false), "a,\"b,  \"\"c\"\",  d\"\n\"e\" , f \"g\"\n  ");
-    assert_eq!(normalize(" a, b c,  d\r\n e", true), "a,b c,d\r\ne");
+    assert_eq!(normalize(" a, b c,  d\r\n e", true), "a,b c,d\ne");
 }
 
 #[test]

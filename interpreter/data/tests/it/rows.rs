@@ -322,6 +322,32 @@ fn with_excerpt_quotes_the_line_if_it_is_far_into_the_file() {
 }
 
 #[test]
+fn csv_refuses_rows_that_would_lose_text() {
+    for (rows, cause) in [
+        ("a,\"b,\nc,d,\ne,\"f\",\n", "a cell begins with a quote"),
+        ("a,b,\"c\nd,e,\n", "begins with a quote"),
+        ("\"Hi\" he said,b,\n", "would be read as \"Hi he said\""),
+        ("a,b, and c\n", "cut before \" and c\""),
+        ("answer,question,\nb,a,\n", "in another order"),
+        ("a,b,c,d\n", "has 4 cells"),
+    ] {
+        for ending in ["\n", "\r\n"] {
+            let text = format!("question,answer,\n\nq,a,\n{rows}").replace('\n', ending);
+            let [_, message, _] = load_error("csv", text, &QA);
+            assert!(message.starts_with("line 4 of") && message.contains(cause), "{message}");
+        }
+    }
+    assert!(load_error("csv", "question,answer\r\n\r\n\"a\r\nb\"\r\n", &QA)[1].starts_with("line 3 of"));
+}
+
+#[test]
+fn jsonl_reads_joined_files_with_byte_order_marks() {
+    let text = "\u{feff}{\"question\": \"a\", \"answer\": \"b\"}\n".repeat(2);
+    let clean = text.replace('\u{feff}', "");
+    assert_eq!(all(&loaded("jsonl", text, &QA).unwrap()), all(&loaded("jsonl", clean, &QA).unwrap()));
+}
+
+#[test]
 fn csv_errors_count_the_lines_inside_quotes() {
     let [_, message, help] = load_error("csv", "question,answer\n\"a,b\nc,d\n", &QA);
     assert_eq!(message, "line 2 of `train.csv` has 1 cell, and the header line has 2");

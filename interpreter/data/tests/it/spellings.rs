@@ -32,6 +32,9 @@ fn csv_dialects_give_the_same_cells() {
         ("empty rows", "question,answer\n\"1, 2?\",3\n,\n\"say \"\"x\"\"\",x\n,\n , \n\n"),
         ("trailing commas", "question,answer,\n\"1, 2?\",3,\n\"say \"\"x\"\"\",x,\n"),
         ("Spark's quotes", "question,answer\n\"1, 2?\",3\n\"say \\\"x\\\"\",x\n"),
+        ("a note in the margin", "question,answer,\n\"1, 2?\",3,check\n\"say \"\"x\"\"\",x,\n"),
+        ("quotes in an unread cell", "question,answer,n\n\"1, 2?\",3,\"a\" b\n\"say \"\"x\"\"\",x,\n"),
+        ("joined files", "question,answer\n\"1, 2?\",3\n\u{feff}question,answer\n\"say \"\"x\"\"\",x\n"),
         ("old Mac lines", "question,answer\r\"1, 2?\",3\r\"say \"\"x\"\"\",x"),
     ] {
         assert_eq!(cells("csv", text, &QA), clean, "{dialect}");
