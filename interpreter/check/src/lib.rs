@@ -11,6 +11,7 @@ mod finding;
 mod local_code;
 mod preview;
 mod prompts;
+mod reading_condition;
 mod result_cache;
 mod reward_timing;
 mod row_lengths;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_lang::graph::{
-    AxisSize, Data, Elem, ExprRef, Graph, LongResponses, Member, ModelId, Node, NodeKind, Op, RewardId, RewardOrigin,
-    RolloutId, Scope, Selection,
+    AxisSize, Data, Elem, ExprRef, ForwardOutput, Graph, LongResponses, Member, ModelId, Node, NodeKind, Op, RewardId,
+    RewardOrigin, RolloutId, Scope, Selection,
 };
 use rlhf_lang::source::Span;
 use rlhf_text::row::{RowCompiler, RowExpr};
@@ -16,6 +16,7 @@ use rlhf_text::scoring::reads_text;
 use serde::Serialize;
 
 use super::finding::Subject;
+use super::reading_condition;
 use super::rule::turns::TemplateNeeds;
 use super::tokenizer_source::TokenizerSource;
 
@@ -109,6 +110,10 @@ pub struct TokenReader {
     pub call: usize,
     /// Whether it is a reward model that tokenizes the text again.
     pub reads_text: bool,
+    /// Whether it gives log-probabilities, and is never trained.
+    pub is_teacher: bool,
+    /// The condition under which it reads a row, if it may skip some.
+    pub condition: Option<RowExpr>,
     #[serde(skip)]
     span: Span,
 }
@@ -291,10 +296,10 @@ impl View {
                 }
                 _ => vec![],
             };
-            let forwards = node.kind.forwards().iter().map(|f| (f.model, f.rollout, f.span, reads_text(graph, f)));
-            let continued = continued.into_iter().map(|(model, rollout, span)| (model, rollout, span, false));
+            let forwards = node.kind.forwards().iter().map(|f| (f.model, f.rollout, f.span, Some(f)));
+            let continued = continued.into_iter().map(|(model, rollout, span)| (model, rollout, span, None));
 
-            for (model, rollout, span, reads_text) in forwards.chain(continued) {
+            for (model, rollout, span, forward) in forwards.chain(continued) {
                 if let Some(call) = self.call_of(rollout)
                     && let Some(tokenizer) = &tokenizers[model.0 as usize]
                     && self.calls[call]
@@ -302,11 +307,17 @@ impl View {
                         .iter()
                         .any(|writer| writer.folder != tokenizer.folder || tokenizer.limits_images_unlike(writer))
                 {
+                    let (kinds, outputs): (Vec<_>, Vec<_>) = forward.iter().flat_map(|f| &f.outputs).copied().unzip();
+                    let gives_logp =
+                        [ForwardOutput::Logp, ForwardOutput::Distribution].iter().any(|kind| kinds.contains(kind));
+                    let may_skip = matches!(node.kind, NodeKind::Forward(_));
                     self.readers.push(TokenReader {
                         model: graph.model(model).name.clone(),
                         tokenizer: tokenizer.clone(),
                         call,
-                        reads_text,
+                        reads_text: forward.is_some_and(|forward| reads_text(graph, forward)),
+                        is_teacher: gives_logp && !graph.changes(model),
+                        condition: may_skip.then(|| reading_condition::of(graph, &outputs)),
                         span,
                     });
                 }

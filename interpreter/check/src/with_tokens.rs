@@ -6,6 +6,8 @@ use std::ops::ControlFlow;
 use rayon::prelude::*;
 use rlhf_data::{Extent, Row};
 use rlhf_lang::diag::Code;
+use rlhf_text::Conversation;
+use rlhf_text::teacher::{PROBE, Roles};
 
 use super::LoadedTokenizer;
 use super::data_cache::RowLoader;
@@ -70,7 +72,7 @@ pub fn check(
                     PARALLEL_ROWS
                 };
                 let next = rows.len().min(rows_done + count);
-                tokens_seen += stats.observe(&encoders, data, &rows[rows_done..next]);
+                tokens_seen += stats.observe(view, &encoders, data, &rows[rows_done..next]);
                 rows_done = next;
             }
             ControlFlow::Continue(())
@@ -88,6 +90,14 @@ pub fn check(
                     stats.pairs.retain(|pair| !pair.of.contains(&i));
                 }
             }
+        }
+    }
+
+    // The conversation on which each call's template is compared with a teacher's.
+    let mut chats = Vec::from_iter(view.calls.iter().map(|call| call.chat.then(|| Conversation::user(PROBE))));
+    for (encoder, stats) in encoders.iter().zip(&mut stats.calls) {
+        if let Some(chat) = stats.first_example.take() {
+            chats[encoder.index] = chat;
         }
     }
 
@@ -114,7 +124,13 @@ pub fn check(
     for (index, reader) in view.readers.iter().enumerate() {
         let writer_tokenizer = &tokenizers[reader.call];
         if let (Ok(reader_tokenizer), Some(writer_tokenizer)) = (load(&reader.tokenizer), writer_tokenizer) {
-            findings.extend(tokenizer::check_vocabulary(view, index, &reader_tokenizer, writer_tokenizer));
+            let roles = Roles { teacher: &reader.model, student: &view.calls[reader.call].model };
+            let compare_templates = || {
+                let warning = roles.compare(&reader_tokenizer, writer_tokenizer, chats[reader.call].as_ref())?;
+                reader.is_teacher.then(|| Finding::from_diagnostic(warning, Subject::TokenReader(index)))
+            };
+            let mismatch = tokenizer::check_vocabulary(view, index, &reader_tokenizer, writer_tokenizer);
+            findings.extend(mismatch.or_else(compare_templates));
         }
     }
     findings
@@ -132,6 +148,8 @@ struct CallStats {
     lengths: LengthStats,
     special: SpecialTokenStats,
     images: ImageStats,
+    /// The conversation of the first row that has tokens; `Some(None)` if that is plain text.
+    first_example: Option<Option<Conversation>>,
 }
 
 impl RowStats {
@@ -140,7 +158,7 @@ impl RowStats {
     }
 
     /// Tokenises rows in parallel and adds them in their order. Returns the number of their tokens.
-    fn observe(&mut self, encoders: &[Encoder], data: usize, rows: &[Row]) -> usize {
+    fn observe(&mut self, view: &View, encoders: &[Encoder], data: usize, rows: &[Row]) -> usize {
         let encode = |row: &Row| {
             let example = |encoder: &Encoder| (encoder.data() == Some(data)).then(|| encoder.example(row));
             encoders.iter().map(|encoder| example(encoder).unwrap_or_default()).collect()
@@ -154,7 +172,10 @@ impl RowStats {
                 stats.template.observe(encoder, row, example);
                 stats.lengths.observe(encoder, row, example);
                 stats.special.observe(encoder, row, example);
-                stats.images.observe(encoder, row, example);
+                stats.images.observe(encoder, view, row, example);
+                if stats.first_example.is_none() && example.prompt.is_some() {
+                    stats.first_example = Some(example.chat.clone());
+                }
             }
             for pair in &mut self.pairs {
                 pair.observe(encoders, &examples);

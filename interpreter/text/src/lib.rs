@@ -27,7 +27,7 @@ pub use split::thoughts::{answer_of, empty_thought, verdict_of};
 pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{
     EncodedExample, EndToken, Ending, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
-    adapter, decoded_tokens,
+    adapter, decoded_tokens, teacher,
 };
 pub use usable::{AnswerLimits, Unusable, is_blank};
 

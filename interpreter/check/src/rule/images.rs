@@ -3,11 +3,14 @@
 //! A *call* tokenizes a prompt, and scales its images for the call's model. A *reader* is another model that scores
 //! those tokens, and so gets the images in the same size. An *engine* is an inference server.
 
+use std::collections::BTreeMap;
+
 use rlhf_data::Row;
 use rlhf_image::ImageLayout;
 use rlhf_image::tokens::is_image;
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{ExprRef, Graph, Op, TextOp};
+use rlhf_text::row::Scalar;
 
 use crate::encoder::{EncodeError, Encoder, Example};
 use crate::finding::{Finding, Subject};
@@ -18,15 +21,22 @@ use crate::view::{Call, TokenReader, View};
 pub struct ImageStats {
     /// The place of the first row with an image.
     first: Option<String>,
+    /// The same among the rows that each reader gets, by its index.
+    first_read: BTreeMap<usize, String>,
     /// The first row whose images cannot be tokenized.
     refused: Option<Finding>,
 }
 
 impl ImageStats {
     /// Adds the next row.
-    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
-        if self.first.is_none() && example.prompt.iter().flatten().any(|id| is_image(*id)) {
-            self.first = Some(encoder.place(row));
+    pub fn observe(&mut self, encoder: &Encoder, view: &View, row: &Row, example: &Example) {
+        if example.prompt.iter().flatten().any(|id| is_image(*id)) {
+            self.first.get_or_insert_with(|| encoder.place(row));
+            for (index, reader) in view.readers.iter().enumerate().filter(|(_, reader)| reader.call == encoder.index) {
+                if reader.condition.iter().all(|is_read| is_read.eval(row).value != Some(Scalar::Bool(false))) {
+                    self.first_read.entry(index).or_insert_with(|| encoder.place(row));
+                }
+            }
         }
 
         if let Some(EncodeError::Refused(why)) = &example.fault
@@ -52,12 +62,13 @@ impl ImageStats {
             findings.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
         }
 
-        for (index, reader) in view.readers.iter().enumerate().filter(|(_, reader)| reader.call == encoder.index) {
+        for (index, row) in self.first_read {
+            let reader = &view.readers[index];
             let why = reader.tokenizer.images().and_then(|layout| match layout {
                 Ok(reader_layout) => size_mismatch(reader, &reader_layout, encoder.call),
                 Err(why) => Some(*why),
             });
-            findings.extend(why.map(|why| Finding::in_row(row, &why, Subject::TokenReader(index))));
+            findings.extend(why.map(|why| Finding::in_row(&row, &why, Subject::TokenReader(index))));
         }
         findings
     }

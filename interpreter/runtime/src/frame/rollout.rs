@@ -213,6 +213,11 @@ impl Response {
 }
 
 impl ResponseInfo {
+    /// Whether a pass over the response reads an image.
+    pub fn has_images(&self) -> bool {
+        self.prompt_image_words + self.image_words > 0
+    }
+
     /// Whether the `limit` of tokens has ended it. An episode is also unfinished when it runs out of turns.
     pub fn is_truncated(&self, limit: usize) -> bool {
         !self.finished && self.tokens + self.env_tokens >= limit
@@ -387,24 +392,24 @@ impl Rollout {
         self.infos.iter().map(|info| info.tokens).sum()
     }
 
-    /// The length of the longest sequence. Each thread of an episode is a sequence; only the episodes that this rank
-    /// holds are counted.
-    pub fn longest(&self) -> usize {
-        let plain = self.infos.iter().filter(|info| info.env_tokens == 0).map(|info| info.prompt_tokens + info.tokens);
+    /// The length of the longest sequence among the responses that are read. Each thread of an episode is a sequence; only the
+    /// episodes that this rank holds are counted.
+    pub fn longest(&self, is_read: &[bool]) -> usize {
+        let plain = self.infos.iter().zip(is_read).filter(|(info, is_read)| **is_read && info.env_tokens == 0);
         let episodes = self
             .own()
-            .filter(|(_, response)| !response.env_tokens.is_empty())
+            .filter(|(index, response)| is_read[*index] && !response.env_tokens.is_empty())
             .flat_map(|(_, response)| response.thread_lengths());
-        plain.chain(episodes).max().unwrap_or(0)
+        plain.map(|(info, _)| info.prompt_tokens + info.tokens).chain(episodes).max().unwrap_or(0)
     }
 
-    /// The largest token id that this rank has.
-    pub fn largest_token(&self) -> Option<u32> {
+    /// The largest token id that this rank has in the responses that are read.
+    pub fn largest_token(&self, is_read: &[bool]) -> Option<u32> {
         let largest = |(_, response): (usize, &Response)| {
             let replies = response.env_tokens.iter().flat_map(|reply| &reply.tokens);
             tokens::text_ids(response.prompt.iter().chain(&response.tokens).chain(replies)).max()
         };
-        self.own().filter_map(largest).max()
+        self.own().filter(|(index, _)| is_read[*index]).filter_map(largest).max()
     }
 
     /// The prompt of a response that this rank holds, as messages.

@@ -88,7 +88,7 @@ fn placeholder_reason(graph: &Graph, expr: ExprRef, frame: &Frame) -> Option<Str
     let (_, call) = graph.unfolded_values(expr).find(|(_, node)| frame.partial_calls.contains(node))?;
     let name = &graph.dag.node(call).name;
     Some(format!(
-        "`{name}` has left out the responses that nothing reads; `--inspect {}` computes all",
+        "`{name}` has left out the responses that nothing reads; `--inspect {}` computes all that its model can read",
         frame.iteration
     ))
 }

@@ -19,7 +19,7 @@ use crate::expr::{Distributions, Env, addresses};
 use crate::fault::{Fault, Result};
 use crate::frame::{Contents, Frame, Rollout, per_token};
 use crate::inspect;
-use crate::model::Model;
+use crate::model::{Model, vote};
 use crate::setup::Setup;
 use crate::value::{Routes, Shapes, Value, align};
 
@@ -36,8 +36,8 @@ pub fn forward(setup: &Setup, nodes: &[NodeId], model: &Model, frame: &mut Frame
     let mut needed = vec![];
     for (id, forward) in nodes.iter().zip(&forwards) {
         let rollout = frame.input(graph, forward)?;
-        setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
         let responses = needed::responses_read(setup, *id, rollout, frame, &*model.groups.all)?;
+        setup.check_readable(forward, rollout.longest(&responses), rollout.largest_token(&responses))?;
         needed.push(Needed { responses, ..Needed::all(rollout) });
         rollouts.push(rollout.clone());
     }
@@ -46,7 +46,7 @@ pub fn forward(setup: &Setup, nodes: &[NodeId], model: &Model, frame: &mut Frame
     let results = scorer.compute(&forwards, &rollouts, &needed, &frame.env.shapes)?;
     for (call, results) in results.into_iter().enumerate() {
         bind(graph, &forwards[call], model, results, frame)?;
-        if inspect::is_due(setup, frame.iteration) {
+        if inspect::is_due(setup, frame.iteration) && scorer.can_read_all(&forwards[call], &rollouts[call])? {
             scorer.fill_in_skipped(&forwards[call], &rollouts[call], &needed[call], &mut frame.env)?;
         } else if needed[call].responses.contains(&false) {
             frame.partial_calls.insert(nodes[call]);
@@ -148,6 +148,14 @@ impl Scorer<'_> {
             env.values.insert(id, Value::num(scored.axes, &filled));
         }
         Ok(())
+    }
+
+    /// Whether the model can also read the responses that are not meant for it.
+    fn can_read_all(&self, forward: &Forward, rollout: &Rollout) -> Result<bool> {
+        let all = vec![true; rollout.infos.len()];
+        let lacks_tower = self.model.config.tower.is_err() && rollout.infos.iter().any(|info| info.has_images());
+        let refusal = self.setup.check_readable(forward, rollout.longest(&all), rollout.largest_token(&all));
+        Ok(!vote::any(&*self.model.groups.all, lacks_tower || refusal.is_err())?)
     }
 
     /// The outputs of each call. The replicas divide the responses among them.

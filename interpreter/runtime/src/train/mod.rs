@@ -220,7 +220,8 @@ impl<'a> Trainer<'a> {
     fn check_rollouts(&self, train: &Train, frame: &Frame) -> Result<()> {
         for forward in &train.forwards {
             let rollout = frame.input(self.setup.graph, forward)?;
-            self.setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
+            let all = vec![true; rollout.infos.len()];
+            self.setup.check_readable(forward, rollout.longest(&all), rollout.largest_token(&all))?;
         }
         Ok(())
     }

@@ -117,7 +117,7 @@ pub fn responses_read(
     }
 
     // The analysis looks ahead. If an expression fails, it does so on the whole section, and its own node reports that.
-    let responses = match tch::no_grad(|| read_by_step(graph, rollout, outputs, frame)) {
+    let responses = match tch::no_grad(|| read_in(graph, graph.dag.node(id).scope, rollout, outputs, frame)) {
         Err(fault) if fault.lost.is_none() => all,
         responses => responses?,
     };
@@ -160,7 +160,8 @@ fn selected_rows(graph: &Graph, roots: &[ExprRef], forward: &Forward, env: &Env)
 /// Whether the program leaves any chance that a response of a forward node is not read.
 fn may_skip(graph: &Graph, id: NodeId, outputs: &Requested) -> bool {
     // Before the condition of `rounds:`, the batch is not complete.
-    let order = graph.order(Scope::Step);
+    let scope = graph.dag.node(id).scope;
+    let order = graph.order(scope);
     let condition = graph.refill.and_then(|refill| graph.node_of(refill.condition));
     if !order.iter().rev().take_while(|later| Some(**later) != condition).any(|later| *later == id) {
         return false;
@@ -171,26 +172,30 @@ fn may_skip(graph: &Graph, id: NodeId, outputs: &Requested) -> bool {
         NodeKind::Train(Train { over: Some(rows), .. }) if graph.origin(*rows) != *rows => vec![],
         kind => kind.exprs(),
     });
-    !is_among(outputs, &always_read(graph, readers.chain(reported(graph))))
+    !is_among(outputs, &always_read(graph, readers.chain(reported(graph, scope))))
 }
 
-/// The expressions that the step logs or asserts, and the rewards that `samples.jsonl` shows.
-fn reported(graph: &Graph) -> Vec<ExprRef> {
-    let shown = graph.reward_record.rollouts.iter().map(|reward| reward.expr);
-    let asserted = graph.assertions.iter().map(|assertion| assertion.condition);
-    graph.metrics.iter().map(|metric| metric.expr).chain(asserted).chain(shown).collect()
+/// The expressions that the step or an evaluation logs or asserts, and the rewards that its samples show.
+fn reported(graph: &Graph, scope: Scope) -> Vec<ExprRef> {
+    let (metrics, assertions) = match scope {
+        Scope::Step => (&graph.metrics, &graph.assertions[..]),
+        Scope::Eval(index) => (&graph.evals[index as usize].metrics, &[][..]),
+    };
+    let shown = graph.rewards_in(scope).map(|reward| reward.expr);
+    let asserted = assertions.iter().map(|assertion| assertion.condition);
+    metrics.iter().map(|metric| metric.expr).chain(asserted).chain(shown).collect()
 }
 
-/// For each response of a forward node, whether the rest of the step reads it.
-fn read_by_step(graph: &Graph, rollout: RolloutId, outputs: &Requested, frame: &Frame) -> Result<Vec<bool>> {
-    let kinds = Vec::from_iter(graph.order(Scope::Step).into_iter().map(|id| &graph.dag.node(id).kind));
+/// For each response of a forward node, whether the rest of its scope reads it.
+fn read_in(graph: &Graph, scope: Scope, rollout: RolloutId, outputs: &Requested, frame: &Frame) -> Result<Vec<bool>> {
+    let kinds = Vec::from_iter(graph.order(scope).into_iter().map(|id| &graph.dag.node(id).kind));
     let in_updates = kinds.iter().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(|kind| kind.exprs());
     let mut env = frame.env.clone();
     env.values.extend(frame.read_ahead.clone());
     bind_names(graph, in_updates, &mut env)?;
 
     let axes = graph.rollout(rollout).axes();
-    let demand = step_demand(graph, &env, Factors::ElementWise)?;
+    let demand = demand_in(graph, scope, &env, Factors::ElementWise)?;
     if !demand.products().is_empty() {
         let passes = kinds.iter().flat_map(|kind| kind.forwards());
         let passes = passes.filter_map(|call| Some((&call.outputs[..], frame.input(graph, call).ok()?)));
@@ -199,19 +204,19 @@ fn read_by_step(graph: &Graph, rollout: RolloutId, outputs: &Requested, frame: &
         let mut placeholders = with_placeholders(graph, &env, passes.chain(served))?;
         bind_names(graph, demand.products(), &mut placeholders)?;
         if demand.products().iter().any(|product| joins_texts(graph, *product)) || !demand.holds_for(&placeholders)? {
-            return flags(&step_demand(graph, &env, Factors::Conditions)?, outputs, &axes, &env);
+            return flags(&demand_in(graph, scope, &env, Factors::Conditions)?, outputs, &axes, &env);
         }
     }
     flags(&demand, outputs, &axes, &env)
 }
 
-/// The reads of all nodes, metrics and assertions of the step.
-fn step_demand<'a>(graph: &'a Graph, env: &'a Env, factors: Factors) -> Result<Demand<'a>> {
+/// The reads of all nodes, metrics and assertions of a scope.
+fn demand_in<'a>(graph: &'a Graph, scope: Scope, env: &'a Env, factors: Factors) -> Result<Demand<'a>> {
     let all = &ResponseMask::All;
     let mut demand = Demand::new(graph, env, factors);
-    demand.add(&reported(graph), all, all)?;
+    demand.add(&reported(graph, scope), all, all)?;
 
-    for id in graph.order(Scope::Step).into_iter().rev() {
+    for id in graph.order(scope).into_iter().rev() {
         match &graph.dag.node(id).kind {
             NodeKind::Map { expr, value } => demand.add(&[*expr], &demand.of(*value), all)?,
             NodeKind::Train(train @ Train { over: Some(rows), .. }) if env.shapes.part(*rows).is_some() => {

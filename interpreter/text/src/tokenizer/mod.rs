@@ -19,6 +19,7 @@ mod padding;
 mod rendered_turn;
 mod reply;
 mod row_faults;
+pub mod teacher;
 mod template;
 mod template_message;
 mod turns;
@@ -238,6 +239,11 @@ impl Tokenizer {
     /// The id of an entry of the vocabulary.
     pub fn id_of(&self, token: &str) -> Option<u32> {
         self.backend.token_to_id(token)
+    }
+
+    /// Whether a token was added to the vocabulary, as special tokens are.
+    pub fn is_added(&self, id: u32) -> bool {
+        self.backend.get_added_vocabulary().get_added_tokens_decoder().contains_key(&id)
     }
 
     pub(crate) fn is_special(&self, id: u32) -> bool {
