@@ -62,7 +62,13 @@ impl Sema<'_> {
 
         let mut metrics = vec![];
         self.statements(&eval.body, &mut env, &mut metrics, None);
-        self.log_measure(eval);
+        if self.compares_with_teacher()
+            && let Some(task) = &mut self.task
+        {
+            task.divergence_evaluation = Some(span);
+        } else {
+            self.log_measure(eval);
+        }
         metrics.extend(self.take_score_metrics());
 
         let draws_rows = self.is_given_held_rows(size);

@@ -243,6 +243,7 @@ impl Sema<'_> {
             added_columns: vec![],
             scoring: Default::default(),
             is_measured: false,
+            divergence_evaluation: None,
             has_plain_prompt: false,
         })
     }

@@ -1,7 +1,7 @@
 //! `measure=`: a reward that scores held-out responses, and that no loss can read.
 //!
 //! It joins the first evaluation that samples the policy on the held-out rows, so that nothing is sampled twice. If
-//! there is none, as in `sft`, `std.task` has one for it.
+//! there is none, as in `sft`, or it only compares the policy with a teacher, `std.task` has one for it.
 
 use crate::ast::{self, Name};
 use crate::diag::{Code, Diagnostic};
@@ -64,7 +64,7 @@ impl Sema<'_> {
         self.replacement(MEASURE).map(String::from)
     }
 
-    fn last_rollout_of_policy(&self) -> Option<RolloutId> {
+    pub(super) fn last_rollout_of_policy(&self) -> Option<RolloutId> {
         let scope = self.body.as_ref()?.scope;
         let policy = self.trained_policy()?;
         self.draft.nodes.iter().rev().find_map(|node| match node.kind {

@@ -16,7 +16,7 @@ mod unused;
 use std::rc::Rc;
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, ItemKind, Name};
-use crate::graph::{Const, DATA_SOURCE, DataId, ModelId, ModelKind};
+use crate::graph::{Const, DATA_SOURCE, DataId, ModelId, ModelKind, NodeKind, Scope};
 use crate::source::{FileId, Span, is_shipped_library};
 
 use super::{Def, Env, LocalKind, PROGRAM, Prompt, Sema, Val};
@@ -42,6 +42,8 @@ pub(crate) struct Task {
     pub scoring: score::Scoring,
     /// Whether an evaluation has taken `measure=`.
     pub is_measured: bool,
+    /// The program's evaluation that only compares the policy with a teacher. `score=` and `measure=` get their own beside it.
+    pub divergence_evaluation: Option<Span>,
     /// Whether its prompt is continued as plain text. In a mixture, the type of the joined prompt no longer says so.
     pub has_plain_prompt: bool,
 }
@@ -142,7 +144,7 @@ impl Sema<'_> {
     /// Lowers the task's evaluations. If neither the task nor the program has one, lowers the default evaluation of
     /// `std.task`.
     pub(crate) fn task_evaluations(&mut self) -> Option<()> {
-        let Task { module, defaults, .. } = *self.task.as_ref()?;
+        let Task { module, defaults, divergence_evaluation, .. } = *self.task.as_ref()?;
         let policy = self.policy()?;
         let span = self.graph.model(policy).span;
         // A task calls the trained model `policy`, whatever its name in the program.
@@ -155,6 +157,7 @@ impl Sema<'_> {
         let example_file = self.task_file().filter(|_| is_shipped_library(&self.modules[module].name));
         let is_held_given = self.override_value(HELD).is_some();
         let is_evaluation = |item: &ast::Item| match &item.kind {
+            ItemKind::Eval(_) if Some(item.span) == divergence_evaluation => false,
             ItemKind::Eval(eval) => eval.over.text == HELD || !is_held_given || Some(item.span.file) != example_file,
             _ => false,
         };
@@ -167,11 +170,31 @@ impl Sema<'_> {
         let has_score = self.has_own_reward() || self.has_scored() || self.override_value("score").is_some();
         // With `held=`, lower the evaluation even without a score: an error is better than ignoring the rows.
         let has_unused_rows = is_held_given && self.override_value(measure::MEASURE).is_none();
-        if !has_evaluation && (has_score || has_unused_rows) {
+        // Distillation needs no reward, so it evaluates only one that the run has named.
+        let needs_score =
+            if divergence_evaluation.is_some() { self.is_score_replaced() } else { has_score || has_unused_rows };
+        if !has_evaluation && needs_score {
             self.modules[defaults].names.insert(HELD.into(), rows?);
             self.default_evaluation(DefaultEvaluation::OfScore);
         }
         Some(())
+    }
+
+    /// Whether the evaluation that is being lowered has another model give log-probabilities of the policy's samples, in a program
+    /// without rewards.
+    pub(crate) fn compares_with_teacher(&self) -> bool {
+        let Some((body, sampled)) = self.body.as_ref().zip(self.last_rollout_of_policy()) else { return false };
+        let nodes = || self.draft.nodes.iter().filter(|node| [Scope::Step, body.scope].contains(&node.scope));
+        let is_teacher = |kind: &NodeKind| match kind {
+            NodeKind::Served(call) => call.rollout == sampled,
+            NodeKind::Forward(call) => call.rollout == sampled && Some(call.model) != self.trained_policy(),
+            _ => false,
+        };
+        let is_reward = |kind: &NodeKind| match kind {
+            NodeKind::Forward(call) => matches!(self.graph.head(call.model), ModelKind::Scalar { .. }),
+            kind => matches!(kind, NodeKind::Reward { .. }),
+        };
+        !self.has_scored() && nodes().any(|node| is_teacher(&node.kind)) && !nodes().any(|node| is_reward(&node.kind))
     }
 
     fn default_evaluation(&mut self, which: DefaultEvaluation) -> Option<()> {
