@@ -54,7 +54,9 @@ def answer(route, body):
     elif route == "/load_lora_adapter" and body["lora_name"].startswith(state["version"].removesuffix("base")):
         state["model"] = PeftModel.from_pretrained(load(state["folder"]), body["lora_path"])
     elif route == "/detokenize":
-        return {"text": state["tokenizer"].decode(body["tokens"])}
+        return {
+            "text": state["tokenizer"].decode(body["tokens"], skip_special_tokens=body.get("skip_special_tokens", True))
+        }
     elif route == "/generate" and body["sampling_params"]["max_new_tokens"] == 0:
         return {"meta_info": score(state["teacher"], body["input_ids"], body["top_logprobs_num"])}
     elif route == "/generate":

@@ -351,6 +351,13 @@ def teacher(scene):
         (scene.folder / "foreign/tokenizer.json").write_text(json.dumps(tokenizer))
         foreign = Run(scene.folder, "run", "teacher.rlhf", "student=./foreign", "--out", "refused")
         foreign.wait(1, 'has another vocabulary: its token 6 is "b", and the run\'s is "c"')
+
+        # The same letters, and another special token.
+        shutil.copytree(scene.folder / "caller", scene.folder / "marked")
+        file = scene.folder / "marked/tokenizer.json"
+        file.write_text(file.read_text().replace("<|b|>", "<|d|>"))
+        marked = Run(scene.folder, "run", "teacher.rlhf", "student=./marked", "--out", "refused-special")
+        marked.wait(1, 'its token 3 is "<|b|>", and the run\'s is "<|d|>"')
     assert max(run.curve("turns")) > 1
     return max(*run.curve("apart"), *run.curve("top_apart"), *map(abs, run.curve("mass")))
 

@@ -1,12 +1,16 @@
 """Teachers behind a server, and the sampler's likeliest tokens, with tiny models. `tasks.rs` starts these tests.
 
-The server here speaks vLLM's routes with a distribution in closed form. tests/engines has the real servers.
+The server here speaks the routes of vLLM and SGLang with a distribution in closed form. tests/engines has the real servers.
 """
 
+import itertools
 import json
 import math
 import os
+import shutil
 import socket
+import subprocess
+import sys
 import threading
 import time
 import unittest
@@ -15,10 +19,12 @@ from pathlib import Path
 from unittest import mock
 
 from compare import read_lines
-from files import SPECIAL_TOKENS, TOKENS
+from files import CHAT_TEMPLATE, SPECIAL_TOKENS, TOKENS
 from runs import ROOT, SMALL, Scene, command, weights, write_rows
 
 VOCABULARY = SPECIAL_TOKENS + TOKENS
+# vLLM's limit, unless its context is over half as long.
+MAX_DETOKENIZED = 131_072
 PROGRAM = """
 use std.kl { top_kl }
 data rows = jsonl("rows.jsonl") { prompt: text, kind: text }
@@ -43,14 +49,24 @@ def teacher_logp(previous, token):
 
 class Teacher(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.reply({"version": "0.35.0", "data": [{"max_model_len": self.server.context}]})
+        self.reply(
+            {"version": "0.35.0", "data": [card | {"max_model_len": self.server.context} for card in self.server.cards]}
+        )
 
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.path == "/detokenize":
-            return self.reply({"prompt": "".join(self.server.vocabulary[token] for token in request["tokens"])})
+            if len(request["tokens"]) > MAX_DETOKENIZED:
+                return self.reply({"error": {"message": "This model's maximum context length is exceeded"}}, 400)
+            # Only SGLang leaves special tokens out by default.
+            texts = [self.server.vocabulary[token] for token in request["tokens"]]
+            hidden = SPECIAL_TOKENS if request.get("skip_special_tokens", True) else []
+            return self.reply({"prompt": "".join(texts), "text": "".join(text for text in texts if text not in hidden)})
+        if self.path == "/tokenize":
+            return self.reply({"tokens": self.server.chat_prompt}, 200 if self.server.chat_prompt else 404)
 
-        ids, k = request["prompt"], request["prompt_logprobs"]
+        ids = request.get("prompt") or request["input_ids"]
+        k = request.get("prompt_logprobs", request.get("top_logprobs_num"))
         if k > 20:
             return self.reply({"error": {"message": f"Requested prompt logprobs of {k}, which is too many"}}, 400)
         if len(ids) > 2:
@@ -58,12 +74,21 @@ class Teacher(BaseHTTPRequestHandler):
             if self.server.outages:
                 self.server.outages -= 1
                 return self.reply({}, 503)
+            if self.server.odd_replies:
+                return self.reply(self.server.odd_replies.pop())
             self.server.scored.append(ids)
+            self.server.cards = self.server.later_cards or self.server.cards
 
         def position(previous, token):
             listed = [token, *((previous + rank) % len(VOCABULARY) for rank in range(k, 0, -1))]
             return {str(each): {"logprob": teacher_logp(previous, each)} for each in listed}
 
+        if self.path == "/generate":
+            ids = ids[request["logprob_start_len"] :]
+            pairs = list(itertools.pairwise(ids))
+            own = [[None, ids[0], None], *([teacher_logp(*pair), pair[1], None] for pair in pairs)]
+            top = [[[entry["logprob"], int(token), None] for token, entry in position(*pair).items()] for pair in pairs]
+            return self.reply({"meta_info": {"input_token_logprobs": own, "input_top_logprobs": [None, *top]}})
         return self.reply({"choices": [{"prompt_logprobs": [None, *map(position, ids, ids[1:])]}]})
 
     def reply(self, content, status=200):
@@ -77,12 +102,13 @@ class Teacher(BaseHTTPRequestHandler):
         pass
 
 
-class Served(Scene):
+class WithServer(Scene):
     def setUp(self):
         super().setUp()
         self.server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 0), Teacher))
         self.server.handle_error = lambda *_: None
-        vars(self.server).update(vocabulary=VOCABULARY, context=100, scored=[], outages=0, delay=0)
+        vars(self.server).update(vocabulary=VOCABULARY, context=100, scored=[], outages=0, delay=0, odd_replies=[])
+        vars(self.server).update(cards=[{"id": "large/teacher"}], later_cards=None, chat_prompt=None)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.addCleanup(self.server.shutdown)
 
@@ -98,6 +124,8 @@ class Served(Scene):
         self.assertEqual(code, 1, output)
         return " ".join(output.replace("│", " ").split())
 
+
+class Served(WithServer):
     def test_scores_are_the_servers_and_only_its_rows_are_sent(self):
         self.train("job.rlhf")
         self.assertEqual(len(self.server.scored), 2 * 2 * 2)
@@ -124,7 +152,9 @@ class Served(Scene):
     def test_distill_takes_a_url_and_never_reads_the_teachers_checkpoint(self):
         words = ["distill", *SMALL, "steps=1", "teacher_at=large/teacher", f"teacher_url={self.url}"]
         untrained = weights(self.train(*words, "lr=0", out="untrained"))
-        self.assertTrue(weights(self.train(*words)) != untrained)
+        run = self.train(*words)
+        self.assertTrue(weights(run) != untrained)
+        self.assertGreater(run.evals[0]["held_kl"], 0)
 
         _, output = command("check", *words, "k=32")
         self.assertRegex(output, r"\n  vllm serve large/teacher .*--max-logprobs 32 .*--port \d+\n")
@@ -173,6 +203,104 @@ class Served(Scene):
             with self.subTest(new):
                 self.write(old, new)
                 self.assertIn(expected, self.failure("check", "job.rlhf", "--format=json"))
+
+
+class Identity(WithServer):
+    def test_check_refuses_an_adapter_and_names_its_merged_model(self) -> None:
+        Path("expert-adapter").mkdir()
+        config = {"peft_type": "LORA", "base_model_name_or_path": "./model"}
+        Path("expert-adapter/adapter_config.json").write_text(json.dumps(config))
+        self.write("large/teacher", "./expert-adapter")
+        said = self.failure("check", "job.rlhf")
+        self.assertRegex(said, "is an adapter.*merge it into its base")
+        self.assertNotIn("vllm serve", said)
+
+        shutil.copytree("model", "expert")
+        self.assertIn("name the merged model `./expert`", self.failure("run", "job.rlhf", "--out=run"))
+
+    def test_server_must_have_the_named_model_as_its_base(self) -> None:
+        other = {"id": "small/teacher", "root": "small/teacher", "parent": None}
+        self.server.cards = [other]
+        said = self.failure("run", "job.rlhf", "--out=other")
+        self.assertIn("serves `small/teacher`, but `teacher` is `large/teacher`", said)
+
+        self.server.cards = [other, {"id": "expert", "root": "/models/large/teacher", "parent": "small/teacher"}]
+        self.assertIn("as an adapter, and would score with its base", self.failure("run", "job.rlhf", "--out=adapter"))
+        self.assertEqual(self.server.scored, [])
+
+        for index, root in enumerate(["/models/large/teacher/", "/cache/models--large--teacher/snapshots/0a1b"]):
+            self.server.cards = [{"id": "alias", "root": root}]
+            self.train("job.rlhf", "--iterations=1", out=f"same-{index}")
+
+        self.server.later_cards = [other]
+        self.assertIn("serves `small/teacher`", self.failure("run", "job.rlhf", "--out=replaced"))
+
+    def test_both_servers_give_the_same_scores_and_show_other_special_tokens(self) -> None:
+        losses = []
+        for kind in ("vllm", "sglang"):
+            self.write("vllm(", f"{kind}(")
+            self.server.vocabulary = VOCABULARY
+            losses.append(self.train("job.rlhf", "--iterations=1", out=kind).metrics[0]["policy.loss"])
+
+            self.server.vocabulary = [token.replace("im_end", "answer") for token in VOCABULARY]
+            said = self.failure("run", "job.rlhf", f"--out=other-{kind}")
+            self.assertIn('its token 2 is "<|answer|>", and the run\'s is "<|im_end|>"', said)
+        self.assertEqual(losses[0], losses[1])
+
+    def test_large_vocabulary_is_compared_to_its_end(self) -> None:
+        words = [f"w{index}" for index in range(MAX_DETOKENIZED)]
+        tokenizer = json.loads(Path("model/tokenizer.json").read_text())
+        tokenizer["model"]["vocab"] |= {word: index for index, word in enumerate(words, len(VOCABULARY))}
+        Path("model/tokenizer.json").write_text(json.dumps(tokenizer))
+
+        self.server.vocabulary = [*VOCABULARY, *words[:-1], words[-1] + "s"]
+        self.assertIn(f'and the run\'s is "{words[-1]}"', self.failure("run", "job.rlhf", "--out=run"))
+
+    def test_other_template_is_found_by_the_server_or_in_a_local_checkpoint(self) -> None:
+        def warns(teacher: str, out: str) -> bool:
+            self.server.cards = [{"id": teacher}]
+            words = ["distill", *SMALL, "steps=1", "prompts=rows.jsonl", f"teacher_url={self.url}"]
+            code, output = command("run", *words, f"teacher_at={teacher}", "--threads=1", f"--out={out}")
+            self.assertEqual(code, 0, output)
+            return "reads prompts in the chat template of `student`" in output
+
+        shutil.copytree("model", "other")
+        Path("other/chat_template.jinja").write_text("x" + CHAT_TEMPLATE)
+        self.assertTrue(warns("./other", "local"))
+
+        own = ["<|im_start|>", *"u\u0120hello", "<|im_end|>", "<|im_start|>", *"a\u0120"]
+        self.server.chat_prompt = [VOCABULARY.index(token) for token in own]
+        self.assertFalse(warns("./other", "overridden"))
+        self.server.chat_prompt.pop()
+        self.assertTrue(warns("large/teacher", "remote"))
+
+
+class Replies(WithServer):
+    def test_aborted_reply_and_reported_error_are_retried_and_others_are_named(self) -> None:
+        self.server.odd_replies = [{"choices": [{"finish_reason": "abort"}]}, {"error": {"message": "busy"}}]
+        self.train("job.rlhf", "--iterations=1")
+        self.assertEqual(len(self.server.scored), 2 * 2)
+
+        for index, (reply, expected) in enumerate(
+            [({"choices": [{}]}, "without the log-probabilities"), ({"text": "a"}, 'unexpected JSON: `{"text": "a"}`')]
+        ):
+            self.server.odd_replies = [reply]
+            self.assertIn(expected, self.failure("run", "job.rlhf", f"--out=odd-{index}"))
+
+    def test_candidates_of_the_prompt_take_little_memory(self) -> None:
+        self.server.context = 2000
+        write_rows("rows.jsonl", [{"prompt": "ab" * 750 + str(row), "kind": "math"} for row in range(4)])
+
+        def peak_bytes(k: int) -> int:
+            self.write("[V: 3]", f"[V: {k}]")
+            words = [os.environ["RLHF_EXECUTABLE"], "run", "job.rlhf", "--iterations=1", "--threads=1", f"--out=k{k}"]
+            with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as run:
+                _, status, usage = os.wait4(run.pid, 0)
+            self.assertEqual(status, 0)
+            return usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+        candidates = 4 * 2 * 1500 * 20
+        self.assertLess(peak_bytes(20) - peak_bytes(1), 100 * candidates)
 
 
 class Sampler(Scene):

@@ -127,7 +127,11 @@ impl ServerCommand {
     /// Builds the command for a served model's server at `url`. It gets no weights from the run, so it needs none of those routes.
     fn of_served(url: &String, graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Option<ServerCommand> {
         let calls = || graph.served_calls().map(|(_, call)| call).filter(|call| call.model.engine.urls().contains(url));
-        let model = &calls().next()?.model;
+        // The check refuses an adapter, since this command would serve its base.
+        let model = calls()
+            .map(|call| &call.model)
+            .next()
+            .filter(|model| rlhf_hub::adapter(&model.checkpoint, folder).is_none())?;
         let (name, revision) = rlhf_hub::portable_name(&model.checkpoint, folder);
         let name = quoted(&name);
         let key = model.engine.token.as_deref();

@@ -100,6 +100,31 @@ fn served_teachers_score_their_rows_or_name_their_fault() {
 }
 
 #[test]
+fn served_teachers_are_the_named_models() {
+    assert_script_passes("tests/tasks/served_teachers.py", "Identity");
+}
+
+#[test]
+fn served_teachers_replies_are_read_as_they_arrive() {
+    assert_script_passes("tests/tasks/served_teachers.py", "Replies");
+}
+
+#[test]
+fn teachers_divergence_is_evaluated_on_held_out_prompts() {
+    assert_script_passes("tests/tasks/teachers.py", "Divergence");
+}
+
+#[test]
+fn teachers_with_other_templates_are_reported() {
+    assert_script_passes("tests/tasks/teachers.py", "Templates");
+}
+
+#[test]
+fn teachers_without_a_tower_get_only_their_rows() {
+    assert_script_passes("tests/tasks/teachers.py", "Images");
+}
+
+#[test]
 fn likeliest_tokens_of_the_sampler_survive_a_resume() {
     assert_script_passes("tests/tasks/served_teachers.py", "Sampler");
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use rlhf_base::files;
 use rlhf_checkpoint::architecture::classification;
 use rlhf_checkpoint::bitsandbytes::DenseMatrices;
 use rlhf_checkpoint::{Config, HeadKind};
 use rlhf_lang::diag::{Code, Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, Node, NodeKind};
+use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, Node, NodeKind, ServedModel};
 use rlhf_lang::source::Span;
 
 use rlhf_hub::{self as hub, Parts, unloadable};
@@ -36,6 +37,11 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     }
 
     diagnostics.extend(graph.dag.order().filter_map(|id| replay_without_experts(graph, graph.dag.node(id), folder)));
+    for problem in graph.served_calls().filter_map(|(_, call)| check_servable(&call.model, folder)) {
+        if !diagnostics.contains(&problem) {
+            diagnostics.push(problem);
+        }
+    }
     diagnostics
 }
 
@@ -49,6 +55,28 @@ pub fn load_quickly(graph: &Graph, folder: &Path) -> bool {
     };
     let total: Option<u64> = graph.models.iter().filter_map(|model| model.kind.checkpoint()).map(bytes).sum();
     total.is_some_and(|total| total <= MAX_BYTES)
+}
+
+/// The error for a served model with an adapter, which its server would leave out.
+fn check_servable(model: &ServedModel, folder: &Path) -> Option<Diagnostic> {
+    let ServedModel { name, checkpoint, engine, .. } = model;
+    if hub::adapter(checkpoint, folder).is_none() {
+        return unloadable::stray_adapter(checkpoint, &hub::local_config(checkpoint, folder)?, engine.span);
+    }
+
+    // A run saves the merged model beside its adapter.
+    let merged = checkpoint.trim_end_matches('/').strip_suffix("-adapter");
+    let merged =
+        merged.filter(|merged| files::find(folder, merged).is_some_and(|dir| hub::has_parts(&dir, Parts::All)));
+    let remedy = match merged {
+        Some(merged) => format!("name the merged model `{merged}`"),
+        None => "merge it into its base, as PEFT's `merge_and_unload()` does, and name the merged model".into(),
+    };
+    let message = format!("`{checkpoint}` is an adapter, and the server of `{name}` would score with its base alone");
+    Some(
+        Diagnostic::error(Code::NoCheckpoint, engine.span, message)
+            .help(format!("{remedy}; or load it without a server")),
+    )
 }
 
 fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<Diagnostic> {

@@ -11,12 +11,11 @@ pub const ABSENT: Candidate = (0, -9999.0);
 /// Size limit of one candidate in a reply. It may come with its text.
 pub(super) const BYTES_PER_CANDIDATE: u64 = 1 << 9;
 
-/// Reads vLLM's object for one position. Its keys are ids, which a completion writes as `token_id:7`. Its values are log-probabilities,
-/// which those of a prompt have in a field.
+/// Reads vLLM's object for one sampled position. Its keys are ids, written as `token_id:7`, and its values are log-probabilities.
 pub(super) fn of_vllm(position: &Json) -> Option<Vec<Candidate>> {
     let candidate = |(key, value): (&String, &Json)| {
         let id = key.trim_start_matches("token_id:").parse().ok()?;
-        Some((id, finite(value.get("logprob").unwrap_or(value))?))
+        Some((id, finite(value)?))
     };
     position.as_object()?.iter().map(candidate).collect()
 }

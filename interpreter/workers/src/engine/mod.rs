@@ -1,6 +1,7 @@
-//! Client of a vLLM or SGLang server: the handshake, retries and errors. `weights` loads weights, `sampling` samples, and
-//! `scoring` scores given tokens.
+//! Client of a vLLM or SGLang server: the handshake, retries and errors. `weights` loads weights, `sampling` samples,
+//! `scoring` scores given tokens, and `identity` asks which model a server holds.
 
+mod identity;
 mod likeliest;
 mod sampling;
 mod scoring;
@@ -21,6 +22,7 @@ use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::service::outage::{Outage, sleep_until};
 use crate::service::{MissingKey, Service};
+pub use identity::ComparableTokens;
 pub use likeliest::{ABSENT, Candidate};
 pub use sampling::{MAX_BANNED, SampleRequest, SampledResponse};
 pub use scoring::ScoredTokens;

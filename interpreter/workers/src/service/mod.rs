@@ -2,7 +2,7 @@
 
 pub(crate) mod outage;
 
-use std::io::Read;
+use std::io::{self, BufReader, Read};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -13,6 +13,7 @@ use rlhf_base::proxy::Proxy;
 use rlhf_base::secrets::{Secret, without_credentials};
 use rlhf_graph::header_variables;
 use rlhf_http::{Fault, FaultKind, Response, header};
+use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use url::{Host, Url};
 
@@ -30,6 +31,9 @@ const MAX_REDIRECTS: u32 = 5;
 const MAX_QUOTED_CHARS: usize = 160;
 /// Bytes of an error reply that are read.
 const MAX_ERROR_BYTES: u64 = 1 << 16;
+
+/// Reads the body of a reply as it arrives. The outer error is that of the connection.
+type BodyReader<T> = fn(&Service, &mut dyn Read) -> io::Result<Result<T, Failure>>;
 
 /// An HTTP client of a JSON API.
 #[derive(Clone)]
@@ -140,36 +144,57 @@ impl Service {
 
     /// POSTs `body` and parses the reply, which must be shorter than `max_bytes` bytes.
     pub fn ask(&self, body: &Json, max_bytes: u64) -> Result<Json, Failure> {
-        let reply = self.parse(&self.send_with_timeout(Some(body), max_bytes)?)?;
-        match reported_error(&reply) {
-            Some(error) => Err(self.failure(status_in(error), error.to_string().as_bytes())),
-            None => Ok(reply),
-        }
+        let reply = self.parse(&self.send_with_timeout(Some(body), max_bytes, read_bytes)?)?;
+        self.reported_failure(&reply).map_or(Ok(reply), Err)
+    }
+
+    /// [`Service::ask`] for a long reply, of which only the fields of `T` are ever in memory. An error must not parse as a `T`.
+    pub fn ask_for<T: DeserializeOwned + Send + 'static>(&self, body: &Json, max_bytes: u64) -> Result<T, Failure> {
+        self.send_with_timeout(Some(body), max_bytes, |service, reply| {
+            let mut start = vec![];
+            reply.take(MAX_ERROR_BYTES).read_to_end(&mut start)?;
+            match serde_json::from_reader(BufReader::new(start.as_slice().chain(reply))) {
+                Ok(parsed) => Ok(Ok(parsed)),
+                Err(error) if error.is_io() => Err(error.into()),
+                Err(error) => {
+                    let reported =
+                        serde_json::from_slice(&start).ok().and_then(|short| service.reported_failure(&short));
+                    Ok(Err(reported.unwrap_or_else(|| service.unreadable(&start, &error))))
+                }
+            }
+        })
     }
 
     /// GETs the URL and parses the reply; an empty one is null.
     pub fn get(&self, max_bytes: u64) -> Result<Json, Failure> {
-        match &self.send_with_timeout(None, max_bytes)?[..] {
+        match &self.send_with_timeout(None, max_bytes, read_bytes)?[..] {
             [] => Ok(Json::Null),
             text => self.parse(text),
         }
     }
 
     fn parse(&self, text: &[u8]) -> Result<Json, Failure> {
-        serde_json::from_slice(text).map_err(|e| {
-            let start = self.quoted(&String::from_utf8_lossy(text));
-            if e.is_eof() {
-                let what = format!("the response from {} was interrupted after `{start}`", self.shown());
-                Failure::new(Cause::Disconnected, what)
-            } else {
-                self.bad_reply(&format!("invalid JSON: `{start}`"))
-            }
-        })
+        serde_json::from_slice(text).map_err(|error| self.unreadable(text, &error))
+    }
+
+    /// The failure of a reply that begins with `text`, and does not parse.
+    fn unreadable(&self, text: &[u8], error: &serde_json::Error) -> Failure {
+        let start = self.quoted(&String::from_utf8_lossy(text));
+        if error.is_eof() {
+            let what = format!("the response from {} was interrupted after `{start}`", self.shown());
+            return Failure::new(Cause::Disconnected, what);
+        }
+        let problem = if error.is_data() { "unexpected" } else { "invalid" };
+        self.bad_reply(&format!("{problem} JSON: `{start}`"))
+    }
+
+    fn reported_failure(&self, reply: &Json) -> Option<Failure> {
+        reported_error(reply).map(|error| self.failure(status_in(error), error.to_string().as_bytes()))
     }
 
     /// POSTs `body` and checks only the status.
     pub fn tell(&self, body: &Json) -> Result<(), Failure> {
-        self.send_with_timeout(Some(body), MAX_ERROR_BYTES).map(drop)
+        self.send_with_timeout(Some(body), MAX_ERROR_BYTES, read_bytes).map(drop)
     }
 
     /// The error for an unusable reply.
@@ -191,13 +216,18 @@ impl Service {
     }
 
     /// Runs one request in a thread, so that the timeout holds whatever hangs.
-    fn send_with_timeout(&self, body: Option<&Json>, max_bytes: u64) -> Result<Vec<u8>, Failure> {
+    fn send_with_timeout<T: Send + 'static>(
+        &self,
+        body: Option<&Json>,
+        max_bytes: u64,
+        read: BodyReader<T>,
+    ) -> Result<T, Failure> {
         let service = self.clone();
         let body = body.map(crate::external_json).transpose()?;
         let (sender, receiver) = channel();
         // The receiver may be gone.
-        let thread =
-            std::thread::Builder::new().spawn(move || drop(sender.send(service.send(body.as_deref(), max_bytes))));
+        let thread = std::thread::Builder::new()
+            .spawn(move || drop(sender.send(service.send(body.as_deref(), max_bytes, read))));
         thread.map_err(|e| {
             Failure::new(
                 Cause::Exhausted,
@@ -222,21 +252,21 @@ impl Service {
     }
 
     /// POSTs a body, or GETs without one.
-    fn send(&self, body: Option<&str>, max_bytes: u64) -> Result<Vec<u8>, Failure> {
+    fn send<T>(&self, body: Option<&str>, max_bytes: u64, read: BodyReader<T>) -> Result<T, Failure> {
         let response = self.follow_redirects(body)?;
         if response.status().as_u16() >= 300 {
             return Err(self.refusal(response));
         }
 
-        let mut text = vec![];
-        match response.into_body().into_reader().take(max_bytes).read_to_end(&mut text).map_err(Fault::of) {
+        let mut reply = response.into_body().into_reader().take(max_bytes);
+        match read(self, &mut reply).map_err(Fault::of) {
             Err(fault) if fault.kind == FaultKind::TimedOut => Err(self.timeout_error()),
             Err(fault) => Err(Failure::new(
                 Cause::Disconnected,
                 format!("the response from {} was interrupted: {}", self.shown(), fault.reason),
             )),
-            Ok(n) if n as u64 >= max_bytes => Err(self.bad_reply("more data than was requested")),
-            Ok(_) => Ok(text),
+            Ok(_) if reply.limit() == 0 => Err(self.bad_reply("more data than was requested")),
+            Ok(result) => result,
         }
     }
 
@@ -327,6 +357,12 @@ impl Service {
     fn timeout_error(&self) -> Failure {
         Failure::new(Cause::Transient, format!("{} did not answer in time", self.shown()))
     }
+}
+
+fn read_bytes(_: &Service, reply: &mut dyn Read) -> io::Result<Result<Vec<u8>, Failure>> {
+    let mut text = vec![];
+    reply.read_to_end(&mut text)?;
+    Ok(Ok(text))
 }
 
 /// A client whose requests may take `limit` in all.

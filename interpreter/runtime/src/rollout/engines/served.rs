@@ -5,16 +5,21 @@
 //! Before the student is loaded, the run waits for each server and compares its vocabulary with the student's. The
 //! comparison skips tokens with other characters than ASCII letters and digits.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 
+use rlhf_base::files;
 use rlhf_comm::Group;
-use rlhf_graph::{ForwardOutput, Node, NodeId, Served};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{ForwardOutput, Node, NodeId, NodeKind, Served};
 use rlhf_plan::job::Event;
-use rlhf_text::Tokenizer;
-use rlhf_workers::engine::{ABSENT, ScoredTokens, Server};
+use rlhf_text::teacher::{PROBE, Roles};
+use rlhf_text::{Conversation, Tokenizer};
+use rlhf_workers::engine::{ABSENT, ComparableTokens, ScoredTokens, Server};
 use tch::Tensor;
 
 use super::{in_parallel, urls_in};
@@ -24,7 +29,7 @@ use crate::frame::{Frame, Response};
 use crate::setup::Setup;
 use crate::{batch, events, inspect, train};
 
-/// The most candidates in the replies that a rank awaits at once. A parsed one takes a few hundred bytes.
+/// The most candidates in the replies that a rank awaits at once. A parsed one takes about ten bytes.
 const CANDIDATES_IN_FLIGHT: usize = 1 << 20;
 
 /// The servers of the served calls in which this rank takes part.
@@ -39,9 +44,10 @@ struct ScoredThread {
 }
 
 impl ServedModels {
-    /// Waits for the servers, and checks that they can score the run's tokens.
+    /// Waits for the servers, and checks that they hold the named models and can score the run's tokens.
     pub fn connect(setup: &Setup) -> Result<ServedModels> {
         let mut servers = HashMap::new();
+        let mut checked = HashSet::new();
         for (id, call) in
             setup.graph.served_calls().filter(|(id, _)| setup.program.callers[&id.0].contains(&setup.rank))
         {
@@ -49,9 +55,23 @@ impl ServedModels {
             let urls = urls_in(&call.model.urls_variable(), engine)?.unwrap_or_else(|| engine.urls());
             let reached = in_parallel(&urls, |url| Server::reach(engine, url))?;
 
-            if setup.program.callers[&id.0].start == setup.rank {
-                let words = plain_tokens(setup.tokenizer_of(call.rollout));
-                in_parallel(&reached, |server| check_server(server, call, &words))?;
+            // The evaluations of a mixture repeat one call for each task.
+            let tokenizer = setup.tokenizer_of(call.rollout);
+            if setup.program.callers[&id.0].start == setup.rank
+                && checked.insert((&call.model.name, Arc::as_ptr(tokenizer), call.top_k))
+            {
+                let tokens = ComparableTokens::of(tokenizer);
+                let folder = Path::new(&setup.job.base);
+                in_parallel(&reached, |server| {
+                    server.check_model(&call.model, folder)?;
+                    server.check_vocabulary(&call.model, &tokens)?;
+                    server.score(&[0, 0], 1, call.top_k)
+                })?;
+
+                if let Some(warning) = reached.first().and_then(|server| compare_templates(setup, call, server)) {
+                    let key = warning.message.clone();
+                    setup.warn_once_on_rank(key, Fault::from(Box::new(warning)).at(setup.graph.dag.node(id).span));
+                }
             }
             servers.insert(id, reached);
         }
@@ -65,15 +85,16 @@ impl ServedModels {
         let rollout = frame.rollout(setup.graph, call.rollout)?.clone();
         let mut is_read = train::responses_read(setup, id, &rollout, frame, section)?;
         if inspect::is_due(setup, frame.iteration) {
-            is_read.fill(true);
-        } else if is_read.contains(&false) {
+            is_read.iter_mut().zip(rollout.infos.iter()).for_each(|(is_read, info)| *is_read |= !info.has_images());
+        }
+        if is_read.contains(&false) {
             frame.partial_calls.insert(id);
         }
 
         let mut threads = vec![];
         let mut tokens = 0;
         for (index, response) in rollout.own() {
-            if response.images().next().is_some() {
+            if is_read[index] && rollout.infos[index].has_images() {
                 return Err(rlhf_image::unsupported_by_engine().into());
             }
             threads.extend(threads_of(response, tokens).filter(|_| is_read[index]));
@@ -100,6 +121,12 @@ impl ServedModels {
                 likeliest[k * first..][..candidates].copy_from_slice(&scored.likeliest[k * from..][..candidates]);
             }
         })?;
+
+        // A server may have been restarted with another model.
+        if section.group_rank() == 0 {
+            let folder = Path::new(&setup.job.base);
+            in_parallel(&self.0[&id], |server| server.check_model(&call.model, folder))?;
+        }
 
         let output = |(output, _): &(ForwardOutput, _)| match output {
             ForwardOutput::Distribution => likeliest_tensor(likeliest.iter(), k),
@@ -183,30 +210,23 @@ impl Requests<'_> {
     }
 }
 
-/// The tokens that every implementation of a tokenizer decodes alike, apart from spaces, each with its text.
-fn plain_tokens(tokenizer: &Tokenizer) -> Vec<(u32, String)> {
-    let tokens = (0..=tokenizer.last_id().unwrap_or(0)).map(|id| (id, without_spaces(&tokenizer.decode(&[id]))));
-    tokens.filter(|(_, text)| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric())).collect()
-}
+/// The warning for a served model that would frame a response differently. If its server does not render chats, its checkpoint is
+/// read instead, where that is a local folder.
+fn compare_templates(setup: &Setup, call: &Served, server: &Server) -> Option<Diagnostic> {
+    let (NodeKind::Generate { model, chat, .. } | NodeKind::Answer { model, chat, .. }) =
+        setup.graph.maker(call.rollout)?
+    else {
+        return None;
+    };
+    let student = setup.tokenizer(*model);
+    let roles = Roles { teacher: &call.model.name, student: &setup.graph.model(*model).name };
+    let probe = chat.then(|| Conversation::user(PROBE));
 
-fn without_spaces(text: &str) -> String {
-    text.replace(' ', "")
-}
-
-/// Fails if a server reads other words from the ids of `words`, or cannot answer the call.
-fn check_server(server: &Server, call: &Served, words: &[(u32, String)]) -> rlhf_base::Result<()> {
-    let ids = Vec::from_iter(words.iter().map(|(id, _)| *id));
-    let read = without_spaces(&server.detokenize(&ids)?);
-
-    let mut rest = &read[..];
-    for (id, word) in words {
-        let Some(after) = rest.strip_prefix(word) else {
-            let theirs = server.detokenize(&[*id])?;
-            let problem = format!("has another vocabulary: its token {id} is {theirs:?}, and the run's is {word:?}");
-            let help = format!("`{}` must have the tokenizer of the model whose responses it scores", call.model.name);
-            return Err(server.fault(&problem, &help));
-        };
-        rest = after;
+    if let Some(given) = probe.as_ref().and_then(|probe| student.chat(probe).ok())
+        && let Some(expected) = server.chat_prompt(PROBE)
+    {
+        return (expected != given).then(|| roles.other_template());
     }
-    server.score(&[ids.first().copied().unwrap_or(0); 2], 1, call.top_k).map(drop)
+    let teacher = Tokenizer::load(&files::find(Path::new(&setup.job.base), &call.model.checkpoint)?).ok()?;
+    roles.compare(&teacher, student, probe.as_ref())
 }
