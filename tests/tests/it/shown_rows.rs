@@ -154,6 +154,18 @@ fn texts_that_repeat_their_prompt_are_refused_if_most_rows_do() {
 }
 
 #[test]
+fn answers_that_begin_with_the_words_of_their_prompt_are_kept() {
+    let term = |at| json!({"prompt": "Photosynthesis", "completion": if (8..48).contains(&at) { "Photosynthesis is useful." } else { "No." }});
+    let terms = String::from_iter((0..120).map(|at| format!("{}\n", term(at))));
+    let ran = check(&Scene::with(&[("rows.jsonl", &terms)]), "sft", &["demos=rows.jsonl"]);
+    assert!(!ran.err.contains("repeats the prompt"), "{}", ran.err);
+
+    let pair = json!({"question": "学习编程的方法", "chosen": "学习编程的方法如下：练习", "rejected": "学习编程的方法如下：放弃"});
+    let ran = check(&Scene::with(&[("rows.jsonl", &pair.to_string())]), "dpo", &["pairs=rows.jsonl", "--show-rows=1"]);
+    assert!(ran.out.contains("user\n学习编程的方法"), "{}{}", ran.out, ran.err);
+}
+
+#[test]
 fn repeated_prompts_are_told_from_mentions() {
     let is_refused = |program: &str, source: &str, row: &dyn Fn(usize) -> Value| {
         let rows = String::from_iter((0..40).map(|at| format!("{}\n", row(at))));

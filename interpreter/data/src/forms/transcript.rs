@@ -4,11 +4,11 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// The border between two turns: a label such as `Answer:` or `### Response:`, or a token of a chat template.
+/// The border between two turns: a label such as `Answer:` or `### Response:`, or a token of a chat template. Chinese and
+/// Japanese have neither capitals nor spaces, so any phrase before a colon would pass for a label. Theirs are therefore listed.
 static BORDER: LazyLock<Regex> = LazyLock::new(|| {
-    rlhf_text::pattern(
-        r"(?:#+ *|\*\*)?[\p{Lu}\p{Lo}]\pL*[:：]|#+ *(?:Response|Assistant)\n|<[|｜]|</s>|<end_of_turn>|\[/INST\]",
-    )
+    let label = r"(?:#+ *|\*\*)?(?:\p{Lu}[\p{Lu}\p{Ll}]*|回答|答案?|助手|问题?|質問|用户|답변|질문)[:：]";
+    rlhf_text::pattern(&format!(r"{label}|#+ *(?:Response|Assistant)\n|<[|｜]|</s>|<end_of_turn>|\[/INST\]"))
 });
 
 /// Bytes of the longest border.

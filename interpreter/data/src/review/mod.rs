@@ -21,7 +21,8 @@ use label_balance::LabelBalance;
 pub use overlap::{Overlaps, no_rows_left_help, task_of_dataset};
 use repeated_prompts::RepeatedPrompts;
 
-/// Collects what the rules about one task need of each row; [`Overlaps`] compares the rows of all tasks. The step's `where` is applied afterwards, since it may need a tokenizer.
+/// Collects what the rules about one task need of each row; [`Overlaps`] compares the rows of all tasks. The step's
+/// `where` is applied afterwards, since it may need a tokenizer.
 pub struct RowReview<'a> {
     data: &'a [Data],
     empty_prompts: Vec<EmptyPrompts<'a>>,

@@ -38,6 +38,16 @@ struct ResponseColumn<'a> {
     prompt: &'a str,
     /// The rows of the current window in which it repeats the prompt: the index, the place and the response's beginning.
     repeating: VecDeque<(usize, Place, String)>,
+    /// The number of latest rows in which it repeats the prompt as a turn.
+    successive_turns: usize,
+}
+
+/// The way in which a response repeats its prompt.
+enum Repetition {
+    /// The prompt ends as a sentence or a line, or a label marks the turns.
+    Turn,
+    /// The response begins with the prompt, and goes on in the same sentence.
+    Continuation,
 }
 
 impl<'a> RepeatedPrompts<'a> {
@@ -45,7 +55,12 @@ impl<'a> RepeatedPrompts<'a> {
         let responses = forms::response_columns(data).filter(|_| !data.options.predates_message_check);
         let columns = responses.filter_map(|column| {
             let [prompt, _] = forms::prompt_and_response(data, &column.source)?;
-            Some(ResponseColumn { name: &column.source, prompt: prompt?, repeating: VecDeque::new() })
+            Some(ResponseColumn {
+                name: &column.source,
+                prompt: prompt?,
+                repeating: VecDeque::new(),
+                successive_turns: 0,
+            })
         });
         RepeatedPrompts { data, rows: 0, columns: columns.collect() }
     }
@@ -55,9 +70,14 @@ impl<'a> RepeatedPrompts<'a> {
             return;
         }
 
+        // An answer that continues its prompt, as a definition does, counts only where that is the form of the file or of one side.
+        let counts_continuations = self.rows < HEAD || self.columns.len() > 1;
         for column in &mut self.columns {
             column.repeating.pop_front_if(|(index, ..)| *index + HEAD == self.rows);
-            if let Some((_, text)) = column.exchange(row).filter(|(question, text)| repeats(question, text)) {
+            let found = column.exchange(row).and_then(|(question, text)| Some((repetition(question, text)?, text)));
+            let is_turn = matches!(found, Some((Repetition::Turn, _)));
+            column.successive_turns = if is_turn { column.successive_turns + 1 } else { 0 };
+            if let Some((_, text)) = found.filter(|_| is_turn || counts_continuations) {
                 column.repeating.push_back((self.rows, Place::of(row), excerpt(text)));
             }
         }
@@ -98,8 +118,7 @@ impl<'a> RepeatedPrompts<'a> {
 
 impl ResponseColumn<'_> {
     fn ends_in_succession(&self) -> bool {
-        let first = self.repeating.iter().nth_back(MIN_SUCCESSIVE - 1);
-        first.zip(self.repeating.back()).is_some_and(|(first, last)| last.0 - first.0 < MIN_SUCCESSIVE)
+        self.successive_turns >= MIN_SUCCESSIVE
     }
 
     /// The last question of a row and the response to it, if the file has that response as a text.
@@ -120,23 +139,28 @@ impl ResponseColumn<'_> {
     }
 }
 
-/// Whether a response has its question as a turn, and an answer after that. A mention does not count: within a sentence, a
+/// The repetition of a question in a response that has an answer after it. A mention does not count: within a sentence, a
 /// quotation, a block of code or a thought.
-fn repeats(question: &str, text: &str) -> bool {
+fn repetition(question: &str, text: &str) -> Option<Repetition> {
     if question.len() < MIN_PROMPT_BYTES || text.len() <= question.len() {
-        return false;
+        return None;
     }
     // This decides for nearly all rows. The standard library finds up to 32 bytes with SIMD.
     let beginning = &question[..question.floor_char_boundary(32)];
     if !text[..text.floor_char_boundary(MAX_PREAMBLE_BYTES)].contains(beginning) {
-        return false;
+        return None;
     }
-    let Some((before, after)) = text.split_once(question) else { return false };
+    let (before, after) = text.split_once(question)?;
 
     let is_whole = after.starts_with(['\n', '\r']) || after.starts_with(' ') && question.ends_with(['.', '?', '!']);
     let is_labelled =
         is_whole && before.trim_end().ends_with([':', '：', '>', ']']) && !after.trim_start().starts_with("</");
-    let is_turn = before.is_empty() || before.starts_with("[{") || is_labelled || begins_turn(after);
+    let is_turn = before.is_empty() && is_whole || before.starts_with("[{") || is_labelled || begins_turn(after);
     let is_in_thought = || !before.is_empty() && answer_of(before).is_empty();
-    is_turn && after.contains(char::is_alphanumeric) && !before.contains("```") && !is_in_thought()
+    let repeats = (is_turn || before.is_empty()) && after.contains(char::is_alphanumeric);
+    (repeats && !before.contains("```") && !is_in_thought()).then_some(if is_turn {
+        Repetition::Turn
+    } else {
+        Repetition::Continuation
+    })
 }
