@@ -89,7 +89,8 @@ impl ProgressWarnings {
                 "add `--inspect 1` to the command, which shows the gradient of the loss at each token".into()
             }
             Concern::ConstantScorer { name, spread } => {
-                if let Some(scorer) = self.graph.rewards.iter().find(|reward| [name.as_str(), self.graph.written_name(name)].contains(&reward.name.as_str())) {
+                let names = [name.as_str(), self.graph.written_name(name)];
+                if let Some(scorer) = self.graph.rewards.iter().find(|reward| names.contains(&reward.name.as_str())) {
                     diagnostic = diagnostic.label(scorer.span, "");
                 }
                 self.constant_scorer_advice(spread, task)

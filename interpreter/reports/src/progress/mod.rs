@@ -174,11 +174,18 @@ impl ProgressGuard {
 impl Run {
     /// Whether the end of the run shows that the cause of a warning has passed.
     pub fn has_passed(&self, warning: &RunDiagnostic) -> bool {
+        // Earlier versions did not record the task of a mixture's warning, so its cause must have passed in all of them.
+        let mut tasks = self.facts.tasks.iter();
+        let may_be_any_task = warning.task.is_none() && !self.facts.tasks.is_empty();
+        self.has_passed_in(warning, warning.task.as_deref())
+            || may_be_any_task && tasks.all(|task| self.has_passed_in(warning, Some(task)))
+    }
+
+    fn has_passed_in(&self, warning: &RunDiagnostic, task: Option<&str>) -> bool {
         let Some(code) = Code::parse(&warning.code) else { return false };
         let steps = self.history.since_change(Phase::Training, &self.steps, warning.iteration);
         let first_later = steps.partition_point(|report| report.iteration <= warning.iteration);
         let (earlier_steps, later_steps) = steps.split_at(first_later);
-        let task = warning.task.as_deref();
         let ties_of = |steps: &[Report]| TieHistory::of(steps, &self.facts, task);
         let is_evaluated_later =
             self.evals.iter().any(|report| report.iteration > warning.iteration && self.evaluates(report, task));

@@ -7,7 +7,7 @@ use rlhf_graph::{Graph, MetricFacts};
 use rlhf_plan::job::Report;
 
 use super::concern::{Concern, Stall, TieLevel};
-use crate::tasks::owns;
+use crate::tasks::{owns, split};
 
 /// Iterations after which rewards that have never differed, or a missing gradient, are no longer chance.
 const MIN_ITERATIONS: usize = 5;
@@ -91,7 +91,9 @@ impl TieHistory {
             self.opening = Some(merge(self.opening, spread));
         }
 
-        let shares = rewards.filter_map(|(call, _)| *report.metrics.get(&format!("{call}.truncated"))?);
+        // The ranks log one share for all tasks of a call.
+        let shares =
+            rewards.filter_map(|(call, _)| *report.metrics.get(&format!("{}.truncated", split(facts, call).1))?);
         self.recent.push_back(IterationRewards { spread, truncated: shares.fold(0.0, f64::max) });
         let has_enough = |recent: &VecDeque<IterationRewards>| {
             recent.iter().skip(1).fold(0, |sum: usize, kept| sum.saturating_add(kept.spread.responses)) >= MIN_RESPONSES
