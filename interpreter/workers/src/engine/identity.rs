@@ -115,8 +115,10 @@ impl Server {
 /// another machine, so one path may be the end of the other.
 fn is_same_checkpoint(reported: &str, checkpoint: &str, folder: &Path) -> bool {
     let local = files::find(folder, checkpoint).and_then(|path| path.canonicalize().ok());
-    if local.is_some() && local == Path::new(reported).canonicalize().ok() {
-        return true;
+    if let (Some(local), Ok(served)) = (&local, Path::new(reported).canonicalize())
+        && (*local == served || Path::new(reported).is_absolute())
+    {
+        return *local == served;
     }
 
     // A server reports no revision. Offline, it reports a hub id as its folder in the cache.

@@ -2,8 +2,8 @@
 //!
 //! One section makes such a call. Each of its ranks sends the responses that it holds, as token ids, and keeps the scores.
 //!
-//! Before the student is loaded, the run waits for each server and compares its vocabulary with the student's. The
-//! comparison skips tokens with other characters than ASCII letters and digits.
+//! Before the student is loaded, the run waits for each server, checks that it lists the named checkpoint, and compares its
+//! special tokens and its ASCII tokens with the student's.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
