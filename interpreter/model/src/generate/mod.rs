@@ -378,7 +378,7 @@ pub fn stream(
     decode(model, tokenizer, request, None, poll, on_token)
 }
 
-/// Multi-turn [`generate`]: the environment gives each episode its prompt and replies to its turns. A response is the model's
+/// Multi-turn [`stream`]: the environment gives each episode its prompt and replies to its turns. A response is the model's
 /// tokens of all turns, and is finished if its last turn is.
 pub fn generate_episodes(
     model: &Model,
@@ -386,8 +386,9 @@ pub fn generate_episodes(
     request: &GenerationRequest,
     environment: &mut dyn Environment,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
+    on_token: &dyn Fn(NewToken),
 ) -> Result<Generated> {
-    decode(model, tokenizer, request, Some(environment), poll, &|_| {})
+    decode(model, tokenizer, request, Some(environment), poll, on_token)
 }
 
 /// Tokens of a GPU's prefill passes in a single-turn call with these prompts, unless one prompt has more.

@@ -117,7 +117,7 @@ impl<'a> Generator<'a> {
 
         // Only single turns that these ranks sample are streamed.
         let is_streamed = matches!(node.kind, NodeKind::Generate { engine: None, .. })
-            && rounds.iter().all(|round| round.call.node.kind.environments().is_empty());
+            && call.cases()?.iter().any(|case| case.with.is_none());
         let early_rewards = if is_streamed { rewards.early_calls(call, &rounds[0].batches[0], frame)? } else { vec![] };
 
         let mut inexact = vec![];
@@ -224,7 +224,7 @@ impl<'a> Generator<'a> {
         let episodes = self.environments.episodes(rounds, &request)?;
 
         for response in first.responses.iter().filter(|response| response.state.has_ended) {
-            begin_rewards(early_rewards, response, &response.state.tokens);
+            begin_rewards(early_rewards, first, response, &response.state.tokens);
         }
 
         let tokenizer = setup.tokenizer(model);
@@ -242,7 +242,7 @@ impl<'a> Generator<'a> {
                 if let Some(response) = first.responses.get(new.response)
                     && new.is_last
                 {
-                    begin_rewards(early_rewards, response, new.tokens);
+                    begin_rewards(early_rewards, first, response, new.tokens);
                 }
             },
         })?;
@@ -293,9 +293,9 @@ impl<'a> Generator<'a> {
     }
 }
 
-/// Begins the early reward calls for a response that has ended with `tokens`. Only the oldest batch is scored in this iteration.
-fn begin_rewards(early_rewards: &[EarlyCalls], response: &RoundResponse, tokens: &[u32]) {
-    if response.batch == 0 {
+/// Begins the early reward calls for a single turn that has ended with `tokens`. Only the oldest batch is scored in this iteration.
+fn begin_rewards(early_rewards: &[EarlyCalls], round: &SamplingRound, response: &RoundResponse, tokens: &[u32]) {
+    if response.batch == 0 && round.case_of(response).with.is_none() {
         for calls in early_rewards {
             calls.begin(response, tokens);
         }

@@ -32,7 +32,7 @@ pub struct SampleCall<'a> {
     pub episodes: Option<Episodes<'a>>,
     /// Receives progress; see [`generate::generate`].
     pub poll: &'a mut dyn FnMut(GenerationProgress) -> bool,
-    /// Receives each token that the call's own ranks sample for a response of one turn.
+    /// Receives each token that the call's own ranks sample.
     pub on_token: &'a dyn Fn(NewToken),
 }
 
@@ -107,7 +107,7 @@ impl Sampler for LocalSampler<'_> {
         let sample = |environment: Option<&mut dyn Environment>| match environment {
             None => generate::stream(model, ending, request, poll, call.on_token)
                 .inspect(|generated| count_load(request, generated)),
-            Some(env) => generate::generate_episodes(model, ending, request, env, poll),
+            Some(env) => generate::generate_episodes(model, ending, request, env, poll, call.on_token),
         };
         let _payload = counts::sending(Payload::Activations);
         let mut sampled = with_environment(call.episodes, &model.config, &self.model.groups, self.max_rows, sample)?;

@@ -208,6 +208,10 @@ impl<'a> SamplingRound<'a> {
         self.responses.extract_if(.., |response| !self.in_pass.contains(&case(response))).collect()
     }
 
+    pub fn case_of(&self, response: &RoundResponse) -> &SamplingCase<'a> {
+        &self.cases[self.batches[response.batch].cases[response.prompt_index]]
+    }
+
     /// The cases of the current pass.
     pub fn cases_in_pass(&self) -> impl Iterator<Item = &SamplingCase<'a>> {
         self.in_pass.iter().map(|case| &self.cases[*case])
@@ -233,7 +237,7 @@ impl<'a> SamplingRound<'a> {
                 given: response.state.given,
                 end: if response.is_due(self.call, self.model) { response.end } else { response.state.tokens.len() },
                 key: SampleKey { seed: self.call.setup.job.seed, call, iteration: batch.key.0 as u64 },
-                sampling: &self.cases[batch.cases[response.prompt_index]].sampling,
+                sampling: &self.case_of(response).sampling,
             }
         })
     }

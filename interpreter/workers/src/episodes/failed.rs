@@ -94,7 +94,6 @@ impl Environment {
         failures: &[(String, EpisodeFailure)],
         episodes: usize,
     ) -> Result<Option<Diagnostic>> {
-        self.admission.end_batch();
         let counts = self.counts.entry(env).or_default();
         counts.add(episodes, episodes - failures.len(), failures.len());
         let Some((place, first)) = failures.first() else {

@@ -272,6 +272,11 @@ impl Environment {
         }
     }
 
+    /// Notes the end of a batch, after some of which a lowered limit on the workers rises again.
+    pub fn end_batch(&mut self) {
+        self.admission.end_batch();
+    }
+
     /// The slot of an open episode, or a free slot for a new one.
     fn claim(&mut self, episode: usize) -> usize {
         let first_free = self.slots.iter().position(Option::is_none);

@@ -175,7 +175,8 @@ impl RewardWorkers {
     /// Prepares a reward that is declared like this one. The two share their limit and their Python processes, and each counts
     /// its own failures.
     ///
-    /// An async function gets a process of its own: a process scores one batch at a time, so the tasks would wait in turn.
+    /// An async function gets a process of its own: a process scores one batch at a time, so even tasks whose calls
+    /// together are within the limit would wait in turn.
     pub fn for_equal(&self, reward: &Reward, base: &Path, python: &Python) -> Result<RewardWorkers> {
         let reward = Reward { workers: self.reward.workers, ..reward.clone() };
         let equal = match &self.source {

@@ -157,6 +157,7 @@ pub fn with_environment(
     };
 
     // The sampler keeps one limit. Several are kept by the players, so that one environment's queue holds up no other.
+    // An engine still counts the queued episodes among the requests of its servers.
     let max_episodes = match &environments[..] {
         [only] if !has_single_turns => only.max_episodes,
         all if all.iter().all(|own| own.max_episodes.is_none()) => None,

@@ -94,7 +94,7 @@ fn play_within(
 
     let mut echo = Echo { prompts: prompts.clone(), delay_bound, pending: vec![], env_tokens: vec![vec![]; 9] };
     let Generated { responses, logp, routing, .. } =
-        generate_episodes(model, TOKENIZER, &request, &mut echo, &mut within_pages)?;
+        generate_episodes(model, TOKENIZER, &request, &mut echo, &mut within_pages, &|_| {})?;
     let routing = routing.into_iter().map(Into::into).collect();
     Ok((TokenBatch { prompts, group: GROUP, responses, env_tokens: echo.env_tokens, routing }, logp))
 }
@@ -182,11 +182,12 @@ fn chunked_prefill_of_a_long_reply_alternates_with_decoding() -> Outcome {
 
     let reply: Vec<u32> = (0..2000).map(|i| i * i % 48).collect();
     let mut environment = OneLongReply { reply: Some(reply.clone()), pending: vec![] };
-    let mut history = vec![];
-    let generated = generate_episodes(&model, TOKENIZER, &request, &mut environment, &mut |progress| {
+    let mut history: Vec<GenerationProgress> = vec![];
+    let poll = &mut |progress| {
         history.push(progress);
         true
-    })?;
+    };
+    let generated = generate_episodes(&model, TOKENIZER, &request, &mut environment, poll, &|_| {})?;
 
     // A batch that samples nothing is a chunk, and the next one is a step.
     let is_chunk: Vec<bool> = history.windows(2).map(|pair| pair[0].tokens == pair[1].tokens).collect();

@@ -136,7 +136,7 @@ impl Scenario {
         let generated = if self.replies.is_empty() {
             generate(model, tokenizer, &request, poll)?
         } else {
-            generate_episodes(model, tokenizer, &request, &mut environment, poll)?
+            generate_episodes(model, tokenizer, &request, &mut environment, poll, &|_| {})?
         };
 
         let rows = TokenBatch {

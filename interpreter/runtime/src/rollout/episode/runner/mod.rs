@@ -286,6 +286,8 @@ impl<'a> EpisodeRunner<'a> {
             return Ok((self.episodes.into_iter().zip(self.progress).collect(), vec![]));
         }
 
+        self.env.end_batch();
+
         // Each task is judged by itself, so that the others do not hide its failures.
         let mut warnings = vec![];
         for env in BTreeSet::from_iter(self.config.starts.iter().map(|start| start.env)) {
