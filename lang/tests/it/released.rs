@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use rlhf_lang::graph::{AxisId, AxisSize, Const, Graph, NodeKind, Op, Param};
+use rlhf_lang::source::Span;
 
 use crate::tasks::graph;
 
@@ -33,10 +34,15 @@ fn outline(graph: &Graph) -> String {
     if graph.params.iter().any(|param| param.name == "critic_warmup") {
         unsized_axes.push(("D", AxisSize::Subset(None)));
     }
-    let axes = (0..graph.axes.len() as u32).map(AxisId);
+    // `distill` has gained an evaluation of its divergence, at the end of its file.
+    let (added, evaluations): (Vec<_>, Vec<_>) =
+        graph.evals.iter().partition(|eval| eval.metrics.iter().any(|metric| metric.name == "held_kl"));
+    let is_added = |span: Span| added.iter().any(|eval| span.file == eval.span.file && span.lo >= eval.span.lo);
+
+    let axes = (0..graph.axes.len() as u32).map(AxisId).filter(|axis| !is_added(graph.axis(*axis).span));
     let sized = axes.filter(|axis| !unsized_axes.contains(&(graph.axis(*axis).name.as_str(), graph.axis(*axis).size)));
     let sizes = Vec::from_iter(sized.map(|axis| graph.most(axis)));
-    let evaluations = Vec::from_iter(graph.evals.iter().map(|eval| eval.every));
+    let evaluations = Vec::from_iter(evaluations.iter().map(|eval| eval.every));
     let training_rows = (&graph.data[0].path, graph.data[0].options.trl);
     format!("{:?}", (graph.schedule, models, sizes, evaluations, training_rows))
 }
