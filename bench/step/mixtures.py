@@ -3,6 +3,7 @@
 * Teachers: the tokens that four teachers compute when each row chooses one of them, against those of a single teacher.
 * Tasks: the time of an iteration of `grpo` on a mixture, against the sum of iterations on each of its tasks alone. The mixture has
   as many prompts of each task as that task's own run. It updates the model once, whereas the separate runs update it once each.
+* Split: the time and the memory of eight tasks, against one task with the same rows.
 """
 
 import argparse
@@ -15,6 +16,7 @@ from bench.common.measuring import ROOT, THREADS, Json, Spread, expect, print_ta
 from bench.common.tiny_model import write_tiny_model
 
 from .short_jobs import SUMS
+from .split_task import compare_split
 
 TEACHERS = Path(__file__).with_name("teachers.rlhf")
 TEACHER_CALLS = ["by_first", "by_second", "by_third", "by_fourth"]
@@ -38,6 +40,7 @@ def main() -> None:
 
         compare_teachers(model, folder)
         compare_tasks(model, folder, rounds=1 if options.smoke else 3, timed_steps=1 if options.smoke else 3)
+        compare_split(model, folder, rounds=1 if options.smoke else 3)
 
 
 def compare_teachers(model: Path, folder: Path) -> None:
