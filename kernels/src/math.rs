@@ -165,13 +165,33 @@ fn sigmoid_times_grad<const FMA: bool>(x: f32, u: f32, d_u: f32) -> f32 {
 /// The derivative of [`gelu`]: Φ(x) + x · φ(x).
 #[inline(always)]
 pub(crate) fn gelu_grad<const FMA: bool>(x: f32) -> f32 {
-    0.5 * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2)) + x * GELU_SCALE / 4.0 * exp::<FMA>(-0.5 * x * x)
+    normal_cdf::<FMA>(x) + x * GELU_SCALE / 4.0 * exp::<FMA>(-0.5 * x * x)
 }
 
 /// Exact GELU: x · Φ(x).
 #[inline(always)]
-pub(crate) fn gelu(x: f32) -> f32 {
-    0.5 * x * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2))
+pub(crate) fn gelu<const FMA: bool>(x: f32) -> f32 {
+    x * normal_cdf::<FMA>(x)
+}
+
+/// Φ(x), the distribution function of the standard normal, with an absolute error below 3e-7.
+#[inline(always)]
+fn normal_cdf<const FMA: bool>(x: f32) -> f32 {
+    // Φ(−|x|) = t · exp(p(t) − x² / 2), where p is a least-squares fit on Chebyshev nodes of 1/6 ≤ t ≤ 1.
+    let t = 1.0 / madd::<FMA>(x.abs(), 0.5 * std::f32::consts::FRAC_1_SQRT_2, 1.0);
+    let p = 0.144_928_63;
+    let p = madd::<FMA>(p, t, -0.680_821_84);
+    let p = madd::<FMA>(p, t, 1.156_728_7);
+    let p = madd::<FMA>(p, t, -0.696_255_15);
+    let p = madd::<FMA>(p, t, -0.080_269_784);
+    let p = madd::<FMA>(p, t, 0.001_257_860_9);
+    let p = madd::<FMA>(p, t, 0.034_607_43);
+    let p = madd::<FMA>(p, t, 0.386_639_18);
+    let p = madd::<FMA>(p, t, 0.998_632_97);
+    let p = madd::<FMA>(p, t, -1.958_595_2);
+
+    let tail = t * exp::<FMA>(madd::<FMA>(x, -0.5 * x, p));
+    if x > 0.0 { 1.0 - tail } else { tail }
 }
 
 #[cfg(test)]
@@ -214,6 +234,18 @@ mod tests {
                 assert!((f64::from(tanh::<true>(x)) - exact.tanh()).abs() < 1.5e-7, "tanh({x})");
             }
         }
+    }
+
+    #[test]
+    fn normal_cdf_matches_libtorch_in_f64() -> Result<(), tch::TchError> {
+        let inputs = Vec::from_iter((-20_000..=20_000).map(|step| step as f32 / 1000.0).chain([-1e30, 1e30]));
+        let exact = tch::Tensor::from_slice(&inputs).to_kind(tch::Kind::Double).special_ndtr();
+        for (x, exact) in inputs.into_iter().zip(Vec::<f64>::try_from(exact)?) {
+            for y in [normal_cdf::<false>(x), normal_cdf::<true>(x)] {
+                assert!((f64::from(y) - exact).abs() < 3e-7, "Φ({x}) = {y}, not {exact}");
+            }
+        }
+        Ok(())
     }
 
     #[test]

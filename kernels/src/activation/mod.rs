@@ -23,7 +23,7 @@ pub fn apply(activation: Activation, x: &mut [Lanes]) {
     match activation {
         Activation::Silu => silu_all(x),
         Activation::GeluTanh => gelu_tanh_all(x),
-        Activation::Gelu => x.iter_mut().for_each(|x| *x = gelu(*x)),
+        Activation::Gelu => gelu_all(x),
     }
 }
 
@@ -35,6 +35,17 @@ dispatch! {
 fn silu_body<const FMA: bool>(x: &mut [f32]) {
     for x in x {
         *x = silu::<FMA>(*x);
+    }
+}
+
+dispatch! {
+    fn gelu_all(x: &mut [f32]) = gelu_body
+}
+
+#[inline(always)]
+fn gelu_body<const FMA: bool>(x: &mut [f32]) {
+    for x in x {
+        *x = gelu::<FMA>(*x);
     }
 }
 

@@ -102,7 +102,7 @@ fn forward_body<const FMA: bool>(f: Activation, wide: &[f32], out: &mut [f32]) {
         }
         Activation::Gelu => {
             for (y, x) in out.iter_mut().zip(x) {
-                *y = gelu(*x);
+                *y = gelu::<FMA>(*x);
             }
         }
         Activation::GeluTanh => {
@@ -133,7 +133,7 @@ fn backward_body<const FMA: bool>(f: Activation, wide: &[f32], d_wide: &mut [f32
         }
         Activation::Gelu => {
             for ((d, y), x) in elements {
-                (*d, *y) = (*y * gelu_grad::<FMA>(*x), gelu(*x));
+                (*d, *y) = (*y * gelu_grad::<FMA>(*x), gelu::<FMA>(*x));
             }
         }
         Activation::GeluTanh => {
