@@ -275,7 +275,7 @@ pub struct PlanFor {
     /// [default: the cluster that the plan or the program names, else the devices that `rlhf run` would take]
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
-    /// Dtype of the models that declare none [default: that of the plan, else f32 on CPUs, bf16 on GPUs]
+    /// Dtype of the models that declare none [default: that of the plan, else that which a run would choose]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
     /// A plan to estimate instead of searching. `--ranks` alone sets the number of ranks on this machine
@@ -632,7 +632,8 @@ pub struct Run {
     /// Device type to train on [default: cuda if the run can start on this machine's GPUs, else cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
-    /// Dtype of the models that declare none [default: that of the plan file, else f32 on CPUs, bf16 on GPUs]
+    /// Dtype of the models that declare none [default: that of the plan file, else bf16 on GPUs, and for bf16 checkpoints on
+    /// a CPU with bf16 instructions; else f32]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
     /// Number of ranks and their parallelism
@@ -728,7 +729,8 @@ pub struct Sweep {
     /// Device type to train on [default: cuda if the run can start on this machine's GPUs, else cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
-    /// Dtype of the models that declare none [default: that of the plan file, else f32 on CPUs, bf16 on GPUs]
+    /// Dtype of the models that declare none [default: that of the plan file, else bf16 on GPUs, and for bf16 checkpoints on
+    /// a CPU with bf16 instructions; else f32]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
     /// Number of ranks and their parallelism

@@ -27,7 +27,7 @@ use crate::run::{self, PendingRun};
 use crate::run_dir::inputs;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
-use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status, Trust};
+use crate::{DeviceType, Error, Event, Program, Result, RunDir, RunOptions, Status, Trust};
 use devices::SweepDevices;
 use findings::Findings;
 use grid::Grid;
@@ -283,6 +283,9 @@ impl Sweep {
         {
             options.device = Some(inherited.device);
             inherited.event().into_iter().for_each(|event| show(SweepEvent::Run(event)));
+        }
+        if run::requested_device(options.device)? == Some(DeviceType::Cpu) {
+            options.dtype = options.dtype.or_else(|| devices.inherited_cpu_dtype(run, &self.runs()));
         }
 
         let pending = PendingRun::new(&self.programs[run.index], &options)?;
