@@ -1,1 +1,1 @@
-"""The machine code of a GPU kernel, and the baseline in transformers of `bench/gpu.sh`."""
+"""The machine code of a GPU kernel, and training steps on a real GPU."""

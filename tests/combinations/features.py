@@ -248,6 +248,9 @@ SCENARIOS: list[Scenario] = [
 # The values that `--several-gpus` allows. Most faults in the order of launches need a pipeline or three ranks.
 SEVERAL_GPUS: Scenario = {"cuda": [True], "ranks": [2, 3, 4, 4], "deep_pipelines": [True, True, None]}
 
+# The values that `--real-gpu` allows.
+REAL_GPU: Scenario = {"cuda": ["real"], "ranks": [1]}
+
 # The values that `--savings` allows. A balance loss would turn most savings off, and the rest only adds runs.
 SAVINGS: Scenario = {name: FEATURES[name].values for name in ("zero_weights", "shared_prefixes")} | {
     "exhaustive_reference": [True],
@@ -299,7 +302,7 @@ def consistent(drawn: Features) -> Features:
     if get("second_data_set") == "long":
         drop("cuda", "unusable_rows")
 
-    if get("cuda"):
+    if get("cuda") is True:
         # The stand-in GPU is too slow for the features that multiply the tokens.
         drop("long_prompts", "steps", "continuation", "epochs", "pool")
     else:
@@ -365,7 +368,7 @@ def consistent(drawn: Features) -> Features:
 
     if get("family") not in LONG_CONTEXT_FAMILIES:
         drop("long_prompts")
-    if get("shared_prefixes") and (get("cuda") or get("family") not in LONG_CONTEXT_FAMILIES):
+    if get("shared_prefixes") and (get("cuda") is True or get("family") not in LONG_CONTEXT_FAMILIES):
         features["shared_prefixes"] = 9
     if not FAMILIES[features["family"]].experts:
         drop("balance_loss")

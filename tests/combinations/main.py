@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from cases import Case, draw_case, simplifications
 from failure import Cancelled, Failure, Property, Refused
-from features import SAVINGS, SEVERAL_GPUS
+from features import REAL_GPU, SAVINGS, SEVERAL_GPUS
 from fixed_seeds import FIXED_SEEDS, uncovered
 from plans import moves_weights
 from processes import cancelled
@@ -66,6 +66,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("seeds", nargs="*", type=seed_range, help="N, or FIRST..END without END")
     parser.add_argument("--fixed", action="store_true", help="run the fixed seeds, which cover every feature")
     parser.add_argument("--several-gpus", action="store_true", help="draw only runs on two to four stand-in GPUs")
+    parser.add_argument("--real-gpu", action="store_true", help="draw only runs on one GPU of this machine")
     parser.add_argument("--savings", action="store_true", help="compare runs that save work with runs that save none")
     parser.add_argument("--moving-weights", action="store_true", help="run only the seeds that reshard the policy")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="seeds that run at a time")
@@ -95,6 +96,8 @@ def seed_range(text: str) -> range:
 
 
 def case_of(seed: int, options: argparse.Namespace) -> Case:
+    if options.real_gpu:
+        return draw_case(seed, REAL_GPU)
     return draw_case(seed, SEVERAL_GPUS if options.several_gpus else SAVINGS if options.savings else None)
 
 

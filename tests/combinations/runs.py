@@ -37,7 +37,8 @@ class CaseRuns:
         self.get = case.features.get
         self.notes: list[str] = []
         self.servers = ""
-        self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
+        on_stand_in = self.get("cuda") is True and bool(os.environ.get("RLHF_CUDA"))
+        self.on_gpu = on_stand_in or self.get("cuda") == "real"
 
         self.sources = ["sums=sums-*.jsonl", "given=user_code.py:by_name"] if self.get("replaced_sources") else []
         if mixture := self.get("mixture"):
@@ -56,9 +57,9 @@ class CaseRuns:
         self.plan = layout_flags(case.plan)
 
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
-        self.variables |= {"RLHF_GPU_COUNT": str(self.get("ranks", 1))} if self.on_gpu else {}
-        self.variables |= {"REWARD_CUDA_DRIVER": f"{os.environ['RLHF_CUDA']}/libcuda.so.1"} if self.on_gpu else {}
-        if self.on_gpu:
+        if on_stand_in:
+            self.variables["RLHF_GPU_COUNT"] = str(self.get("ranks", 1))
+            self.variables["REWARD_CUDA_DRIVER"] = f"{os.environ['RLHF_CUDA']}/libcuda.so.1"
             self.variables["RLHF_GPU_LAUNCHES"] = str(folder / "launches.txt")
             self.variables["RLHF_GPU_SLOW"] = str(random.Random(f"{case.seed} slowed GPU").getrandbits(30))
         self.variables |= {"RLHF_ALL_REDUCE": "symmetric"} if self.get("symmetric_all_reduce") else {}
