@@ -85,16 +85,23 @@ pub fn is_snapshot(dir: &Path) -> bool {
     dir.parent().is_some_and(|parent| parent.ends_with("snapshots"))
 }
 
-/// The blob of the hub's cache that a file of a snapshot links to.
+/// The blob of the hub's cache that a file of a snapshot links to. Its name is the hash of its contents.
+///
+/// The blob may itself be a link: huggingface_hub moves large files into a store that all repositories share, under other names.
 pub fn cached_blob(file: &Path) -> Option<PathBuf> {
-    let target = file.canonicalize().ok().filter(|_| file.is_symlink())?;
-    target.parent()?.ends_with("blobs").then_some(target)
+    // A file that exists has no cycle of links.
+    let target = file.parent()?.join(file.read_link().ok().filter(|_| file.exists())?);
+    let folder = target.parent()?;
+    if !folder.ends_with("blobs") {
+        return cached_blob(&target);
+    }
+    Some(folder.parent()?.canonicalize().ok()?.join("blobs").join(target.file_name()?))
 }
 
-/// The way to replace a damaged file. Deleting only the link in a snapshot would bring the same blob back.
+/// The way to replace a damaged file. Deleting only a link to it would bring the same contents back.
 pub fn replacement_advice(file: &Path) -> String {
-    match cached_blob(file) {
-        Some(blob) => format!("delete {}, and the next run with the model's id downloads it again", blob.display()),
+    match cached_blob(file).and_then(|blob| blob.canonicalize().ok()) {
+        Some(path) => format!("delete {}, and the next run with the model's id downloads it again", path.display()),
         None => "copy or download the file again".into(),
     }
 }

@@ -622,6 +622,32 @@ fn damaged_weights_in_the_cache_are_named_with_the_way_to_replace_them() {
     }
 }
 
+/// The layout is that of huggingface_hub's `utils/_shared_blobs.py`.
+#[test]
+fn damaged_weights_in_the_shared_store_are_named_with_the_way_to_replace_them() {
+    let scene = Scene::scripted();
+    let hub = with_model(&scene);
+    assert_eq!(run(&scene, &hub, "first").code, 0);
+
+    let blob = scene.path(&format!("hub/models--org--small/blobs/{}", mock_hub::hash("the second half")));
+    let shared = format!("blobs/5c/{}", "5c".repeat(32));
+    let stored = format!("hub/{shared}");
+    scene.write(&stored, "the second half");
+    std::fs::remove_file(&blob).unwrap();
+    std::os::unix::fs::symlink(format!("../../{shared}"), &blob).unwrap();
+    assert_eq!(run(&scene, &hub, "intact").code, 0);
+
+    scene.write(&stored, "the second hal");
+    let refused = run(&scene, &hub, "damaged");
+    let output = printed(&refused).replace(['│', ' ', '\n'], "");
+    assert_eq!(refused.code, 1, "{output}");
+    assert!(output.contains("isdamaged:itsSHA-256") && output.contains(&stored), "{output}");
+
+    std::fs::remove_file(scene.path(&stored)).unwrap();
+    assert_eq!(run(&scene, &hub, "replaced").code, 0);
+    assert_eq!(std::fs::read_to_string(blob).unwrap(), "the second half");
+}
+
 #[test]
 fn damaged_config_or_tokenizer_in_the_cache_is_named_with_the_way_to_replace_it() {
     for file in ["config.json", "tokenizer.json"] {
