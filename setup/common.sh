@@ -188,6 +188,8 @@ try:
 except BlockingIOError:
     print("waiting for another set-up of this checkout to end", file=sys.stderr)
     fcntl.flock(9, fcntl.LOCK_EX)
+except OSError:
+    pass  # The home directories of some clusters have no locks.
 '
 
 ensure_packages() { # small | whole

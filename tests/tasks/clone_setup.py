@@ -17,6 +17,8 @@ DISGUISED_PYTHON = """#!/bin/sh
 if [ "$1" = -c ]; then exec {python} -c "import sys, venv, ensurepip; sys.version_info = {version}; $2"; fi
 exec {python} "$@"
 """
+# A file system without locks. 524 is the error of Cray's DVS.
+NO_LOCKS = "#include <errno.h>\nint flock(int descriptor, int operation) { errno = 524; return -1; }\n"
 
 
 def write_empty_wheel(folder, name, version):
@@ -88,6 +90,26 @@ class Libtorch(unittest.TestCase):
     def test_python_without_ensurepip_gets_it_in_the_cache(self):
         self.have_only_python("(3, 12); sys.modules['ensurepip'] = None")
         self.assert_finds_libtorch_in(".cache/rlhf")
+
+    def test_file_system_without_locks_gets_it_and_keeps_another_download(self) -> None:
+        library = self.clone / "no_locks.so"
+        subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=NO_LOCKS, text=True, check=True)
+        self.environment["LD_PRELOAD"] = str(library)
+
+        (wheel,) = self.clone.glob("wheels/torch-*")
+        cache = self.clone / ".cache/rlhf/libtorch" / wheel.name.split("-")[1]
+        running = cache / f"partial-{os.uname().nodename}.running"
+        abandoned = cache / f"partial-{os.uname().nodename}.abandoned"
+        running.mkdir(parents=True)
+        abandoned.mkdir()
+        os.utime(abandoned, (0, 0))
+
+        self.have_only_python((3, 15))
+        self.assert_finds_libtorch_in(".cache/rlhf")
+        self.assertEqual((running.exists(), abandoned.exists()), (True, False))
+
+        self.have_only_python((3, 12))
+        self.assert_finds_libtorch_in(".venv")
 
     def test_gcc_before_9_is_named_before_the_build(self):
         for major, is_refused in [(8, True), (9, False)]:

@@ -5,16 +5,22 @@
 The driver and `setup/find_libtorch.py` run this file. pip downloads the wheel, so the user's index and proxy apply.
 """
 
+import contextlib
 import fcntl
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TextIO
 
 VERSION = "2.11.0"
+# The prefix of this machine's unfinished downloads, and the age at which one is surely abandoned.
+PARTIAL = f"partial-{os.uname().nodename}."
+ABANDONED_SECONDS = 24 * 3600
 # Without a GPU, libtorch_cpu links only these libraries of CUDA.
 SMALL = ["nvidia-cuda-runtime==13.0.96; sys_platform == 'linux'", "nvidia-cuda-cupti==13.0.85; sys_platform == 'linux'"]
 # The default index has only the build for CUDA 13. PyTorch's own has a folder for each build.
@@ -32,7 +38,8 @@ def main(build: str) -> None:
     if not folder.exists():
         root.mkdir(parents=True, exist_ok=True)
         with open(root / "lock", "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            # Without the lock, another process of this machine may be downloading.
+            remove_partial_downloads(root, older_than=0 if acquire(lock) else ABANDONED_SECONDS)
             if not folder.exists():
                 size = "560 MB" if build == "small" else "about 3 GB"
                 print(
@@ -41,6 +48,22 @@ def main(build: str) -> None:
                 )
                 install(folder, build)
     print(folder / "torch")
+
+
+def acquire(lock: TextIO) -> bool:
+    """Waits for the lock. False on a file system without locks, where each process downloads for itself."""
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+    except OSError:
+        return False
+    return True
+
+
+def remove_partial_downloads(root: Path, older_than: float) -> None:
+    for partial in root.glob(f"{PARTIAL}*"):
+        with contextlib.suppress(OSError):
+            if time.time() - partial.stat().st_mtime >= older_than:
+                shutil.rmtree(partial)
 
 
 def requirements(build: str, work: str) -> list[str]:
@@ -57,10 +80,7 @@ def requirements(build: str, work: str) -> list[str]:
 
 def install(folder: Path, build: str) -> None:
     """Installs into a temporary folder and renames it, so that an interrupted download is never used."""
-    for leftover in folder.parent.glob(f"partial-{os.uname().nodename}.*"):
-        shutil.rmtree(leftover, ignore_errors=True)
-
-    with tempfile.TemporaryDirectory(prefix=f"partial-{os.uname().nodename}.", dir=folder.parent) as work:
+    with tempfile.TemporaryDirectory(prefix=PARTIAL, dir=folder.parent) as work:
         # Constraints and the like are meant for the user's own environment.
         overrides = {
             "TMPDIR": work,
