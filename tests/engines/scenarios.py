@@ -13,7 +13,7 @@ from statistics import mean
 import numpy
 from files import FIXTURES, add_tool_calls, data_sets, write_checkpoint
 from safetensors.numpy import load_file, save_file
-from servers import HERE, Run, Server, free_url, wait_until
+from servers import ENVIRONMENTS, HERE, Run, Server, free_url, wait_until
 
 TOLERANCE = 1e-5
 CONTEXT = 200
@@ -297,6 +297,22 @@ def nccl(scene):
         )
 
 
+def nccl_loader(scene: Scene) -> None:
+    """`rlhf check` names the real NCCL if vLLM's own loader accepts it, and otherwise refuses it."""
+    program = scene.write("loader", engine=scene.engine(more=', transfer: "nccl"'))
+    checked = subprocess.run([os.environ["RLHF"], "check", program], capture_output=True, text=True, check=False)
+    folder = os.environ.get("RLHF_CUDA") or Path(os.environ["LIBTORCH"]).with_name("nvidia") / "nccl/lib"
+    library = f"{folder}/libnccl.so.2"
+    expected = "R408" if checked.returncode else f"VLLM_NCCL_SO_PATH={library} "
+    assert expected in checked.stdout + checked.stderr, checked
+
+    load = "import sys, vllm.distributed.device_communicators.pynccl_wrapper as nccl; nccl.NCCLLibrary(sys.argv[1])"
+    command = [ENVIRONMENTS / "vllm/bin/python", "-c", load, library]
+    loaded = subprocess.run(command, env=scene.server.variables, capture_output=True, text=True, check=False)
+    assert loaded.returncode == 0 or "undefined symbol: nccl" in loaded.stderr, loaded.stderr
+    assert checked.returncode == loaded.returncode, (checked, loaded)
+
+
 def saved_defaults(scene: Scene) -> float:
     """Token rows train through the server. Requests without settings then sample the saved model as the run did."""
     recommended = {"temperature": 0.3, "top_k": 3, "top_p": 0.7, "repetition_penalty": 1.5}
@@ -364,7 +380,7 @@ def teacher(scene):
 
 BOTH = [grpo, adapters, tools, agent, stale, partial, resumed, truncated, padding, stops, context, refusals, restarted]
 BOTH += [likeliest, teacher]
-SCENARIOS = {"vllm": [*BOTH, two_servers, nccl, saved_defaults, smollm2], "sglang": BOTH}
+SCENARIOS = {"vllm": [*BOTH, two_servers, nccl, nccl_loader, saved_defaults, smollm2], "sglang": BOTH}
 
 
 def main(kind, *names):

@@ -64,7 +64,7 @@ class Server:
     """A server for the first URL of `program`."""
 
     def __init__(self, kind, program, options="", variables=None):
-        checked = Run(program.parent, "check", program.name, "--no-scripts").wait()
+        checked = Run(program.parent, "check", program.name, "--no-scripts", variables=variables).wait()
         command = checked.log.read_text().split("start a server with:\n")[1].splitlines()[0]
         port = command.split()[-1]
         self.url, self.log = f"http://127.0.0.1:{port}", program.parent / f"server-{port}.log"

@@ -480,6 +480,10 @@ Result ncclCommAbort(ncclComm *communicator) {
     return SUCCESS;
 }
 
+// rlhf calls neither, but looks for them in a library that vLLM is to load.
+Result ncclCommSuspend(ncclComm *, int) { return refuse(INVALID_USAGE, "not simulated"); }
+Result ncclCommResume(ncclComm *) { return refuse(INVALID_USAGE, "not simulated"); }
+
 Result ncclCommGetAsyncError(ncclComm *, Result *error) {
     *error = SUCCESS;
     return SUCCESS;

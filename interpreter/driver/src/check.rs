@@ -120,7 +120,10 @@ impl Checker {
             diagnostics.extend(guessed_secrets::check(graph, &sources));
             unchecked.append(&mut self.session.untried);
             preview = self.session.preview(graph, &program.folder, self.extent(), shown_rows);
-            servers = ServerCommand::all(graph, &program.folder, self.options.dtype);
+            match ServerCommand::all(graph, &program.folder, self.options.dtype) {
+                Ok(commands) => servers = commands,
+                Err(error) => diagnostics.extend(error.diagnostics),
+            }
         }
 
         for diagnostic in &mut diagnostics {

@@ -8,8 +8,10 @@ use rlhf_plan::estimate::work;
 use rlhf_plan::weight_sync::{changes_tables, servers_read_adapters};
 use url::Url;
 
+use crate::Result;
 use crate::hardware::gpus;
-use crate::launch::{Libtorch, Target, library_path};
+use crate::launch::nccl::{self, VLLM_NCCL};
+use crate::launch::{Libtorch, Target};
 use crate::shell::quoted;
 
 /// Values that vLLM's `--max-lora-rank` takes.
@@ -32,17 +34,20 @@ pub struct ServerCommand {
 
 impl ServerCommand {
     /// One for each server that the program names. `dtype` is that of models that declare none; by default bf16, as on GPUs.
-    pub fn all(graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Vec<ServerCommand> {
+    ///
+    /// Fails if a server is to receive weights through an NCCL that it cannot load.
+    pub fn all(graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Result<Vec<ServerCommand>> {
+        let nccl = nccl::shared_with_vllm(graph, libraries_of_ranks)?;
         let mut servers: Vec<ServerCommand> = vec![];
         let samplers = graph.engines().flat_map(|(.., engine)| engine.urls());
-        let samplers = samplers.filter_map(|url| ServerCommand::of(&url, graph, folder, dtype));
+        let samplers = samplers.filter_map(|url| ServerCommand::of(&url, graph, folder, dtype, nccl.as_deref()));
         let served = graph.served_calls().flat_map(|(_, call)| call.model.engine.urls());
         for server in samplers.chain(served.filter_map(|url| ServerCommand::of_served(&url, graph, folder, dtype))) {
             if !servers.iter().any(|known| known.host == server.host && known.port == server.port) {
                 servers.push(server);
             }
         }
-        servers
+        Ok(servers)
     }
 
     /// The command for the server's own URL. It listens on loopback only, if that is the URL's host.
@@ -56,7 +61,7 @@ impl ServerCommand {
         let line = self.listening_at(host, self.port);
         if self.lacks_nccl {
             return format!(
-                "{line} # needs the same NCCL as the run: set VLLM_NCCL_SO_PATH to the libnccl.so.2 of its libtorch"
+                "{line} # needs the same NCCL as the run, {VLLM_NCCL} or newer: set VLLM_NCCL_SO_PATH to its libnccl.so.2"
             );
         }
         line
@@ -68,7 +73,13 @@ impl ServerCommand {
     }
 
     /// Builds the command for the server at `url`, with the flags that any of its calls needs.
-    fn of(url: &String, graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Option<ServerCommand> {
+    fn of(
+        url: &String,
+        graph: &Graph,
+        folder: &Path,
+        dtype: Option<Dtype>,
+        nccl: Option<&Path>,
+    ) -> Option<ServerCommand> {
         let calls = || graph.engines().filter(|(.., engine)| engine.urls().contains(url));
         let (_, model, engine) = calls().next()?;
         let checkpoint = graph.head(model).checkpoint()?;
@@ -89,9 +100,8 @@ impl ServerCommand {
         let lora_rank =
             lora_rank.and_then(|lora_rank| LORA_RANKS.into_iter().find(|supported| lora_rank <= *supported));
 
-        // NCCL refuses a communicator whose members have different versions, and vLLM's torch brings its own.
         let uses_nccl = calls().any(|(.., engine)| engine.transfer == Transfer::Nccl);
-        let nccl = uses_nccl.then(nccl_of_ranks).flatten();
+        let nccl = nccl.filter(|_| uses_nccl);
 
         let (name, revision) = rlhf_hub::portable_name(checkpoint, folder);
         let name = quoted(&name);
@@ -186,12 +196,9 @@ fn max_logprobs(counts: impl Iterator<Item = usize>) -> Option<String> {
     counts.max().filter(|count| *count > VLLM_LOGPROBS).map(|count| format!("--max-logprobs {count}"))
 }
 
-/// The NCCL library that ranks on GPUs load, if their libtorch is installed.
-fn nccl_of_ranks() -> Option<PathBuf> {
+/// The folders of the libraries that ranks on GPUs load, if their libtorch is installed.
+fn libraries_of_ranks() -> Option<Vec<PathBuf>> {
     let gpus = gpus::all();
     let target = if gpus.is_empty() { Target::RemoteGpus } else { Target::Gpus(gpus) };
-    let folders = library_path(&Libtorch::installed(&target).ok()??.libraries());
-    let library =
-        std::env::split_paths(&folders).map(|folder| folder.join("libnccl.so.2")).find(|path| path.is_file())?;
-    std::path::absolute(library).ok()
+    Some(Libtorch::installed(&target).ok()??.libraries())
 }

@@ -1,6 +1,7 @@
 //! libtorch's CUDA library and its current stream. The library is loaded on first use: executables link only the CPU one.
 
 use std::error::Error;
+use std::path::Path;
 use std::sync::OnceLock;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW, Symbol};
@@ -14,6 +15,15 @@ pub fn libtorch() -> Result<usize, KernelError> {
     Libtorch::open()?;
     super::nvtx::enable();
     Ok(usize::try_from(tch::Cuda::device_count()).unwrap_or(0))
+}
+
+/// Loads the NCCL in `RLHF_CUDA`, if there is one. libtorch finds its own by an RPATH, which precedes the library path,
+/// but it accepts a library of that name that is already loaded.
+fn load_named_nccl() {
+    if let Some(folder) = std::env::var_os("RLHF_CUDA").filter(|folder| !folder.is_empty()) {
+        // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
+        std::mem::forget(unsafe { Library::new(Path::new(&folder).join("libnccl.so.2")) }.ok());
+    }
 }
 
 /// `c10::cuda::CUDAStream`.
@@ -36,6 +46,7 @@ impl Libtorch {
     pub(super) fn open() -> Result<&'static Self, KernelError> {
         static OPEN: OnceLock<Result<Libtorch, KernelError>> = OnceLock::new();
         let open = OPEN.get_or_init(|| {
+            load_named_nccl();
             // SAFETY: the library registers its ops with the loaded CPU library, as it is designed to.
             let library = unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
             let library = library.map_err(|e| {

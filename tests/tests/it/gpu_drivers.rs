@@ -77,3 +77,23 @@ fn server_command_names_the_nccl_of_the_ranks() {
     assert!(printed(&[]).contains(&format!("VLLM_NCCL_SO_PATH={}/libnccl.so.2 ", libraries().display())));
     assert!(printed(&[("LIBTORCH", "nowhere")]).contains("# needs the same NCCL as the run"));
 }
+
+#[test]
+fn nccl_that_vllm_cannot_load_is_refused_with_a_remedy() {
+    let served =
+        PROGRAM.replace("chat(question)", r#"chat(question), engine: vllm("http://localhost:8000", transfer: "nccl")"#);
+    let scene = Scene::with(&[("served.rlhf", &served), ("old/nccl.c", "int ncclGetVersion;\n")]);
+    let old = scene.path("old");
+    assert_succeeds(Command::new("cc").arg("-shared").arg(old.join("nccl.c")).arg("-o").arg(old.join("libnccl.so.2")));
+    for name in ["libcuda.so.1", "libc10_cuda.so", "libtorch_cuda.so"] {
+        std::os::unix::fs::symlink(libraries().join(name), old.join(name)).unwrap();
+    }
+
+    for words in [&["check", "served.rlhf"][..], &["run", "served.rlhf", "--device", "cuda"]] {
+        let ran = on_gpu(&scene, &[("RLHF_CUDA", old.to_str().unwrap())], words);
+        let output = ran.out + &ran.err;
+        assert_eq!(ran.code, 1, "{output}");
+        assert!(["R408", "ncclCommSuspend", "RLHF_CUDA="].iter().all(|part| output.contains(part)), "{output}");
+        assert!(!output.contains("vllm serve"), "{output}");
+    }
+}

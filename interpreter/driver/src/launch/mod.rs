@@ -7,6 +7,7 @@ mod inbox;
 mod launcher_env;
 mod libtorch;
 mod local_ranks;
+pub(crate) mod nccl;
 mod process;
 mod process_groups;
 mod ranks;

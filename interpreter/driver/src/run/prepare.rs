@@ -37,7 +37,7 @@ use super::{
 };
 use crate::error::has_errors;
 use crate::hardware::gpus;
-use crate::launch::{Launcher, Libtorch, LocalRanks, Target};
+use crate::launch::{Launcher, Libtorch, LocalRanks, Target, nccl};
 use crate::plan::{dtypes, placement};
 use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
@@ -205,6 +205,9 @@ fn find_launcher(request: &Request, validated: &Validated, placed: &Placed) -> R
     };
     let mut launcher = Launcher::find(request.options.rank_executable.as_deref(), &target)?;
     launcher.avoids_direct_copies = request.avoids_direct_copies;
+    if choice.device() == DeviceType::Cuda {
+        nccl::shared_with_vllm(&validated.graph, || Some(launcher.libraries.clone()))?;
+    }
     Ok((launcher, device::gpu_line(choice, placed)))
 }
 

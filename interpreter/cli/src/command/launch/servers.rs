@@ -34,6 +34,7 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<N
     }
 
     let commands = graph.map(|graph| ServerCommand::all(&graph, &program.folder, cluster.run.dtype.map(Into::into)));
+    let commands = commands.transpose()?;
     let Some(first) = commands.iter().flatten().next() else {
         return Err(Error::usage(
             format!("`--servers` needs a valid program with one engine, and `{}` is not one", program.name),
