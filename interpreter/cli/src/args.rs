@@ -343,7 +343,7 @@ pub struct Benchmark {
     /// Use this directory or Hugging Face id as the baseline
     #[arg(long, value_name = "MODEL")]
     pub baseline_model: Option<String>,
-    /// Device type to run the model on [default: cpu]
+    /// Device type to run the model on [default: cpu, or cuda in a cluster's job that has GPUs]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
     /// Dtype to run the model in [default: that of the checkpoint]
@@ -420,7 +420,7 @@ pub struct Chat {
     /// Random seed for sampling
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
-    /// Device type to run the model on [default: cpu]
+    /// Device type to run the model on [default: cpu, or cuda in a cluster's job that has GPUs]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
     /// Dtype to run the model in [default: f32 on CPUs, bf16 on GPUs]
@@ -458,7 +458,7 @@ pub struct Profile {
     /// Files of params
     #[command(flatten)]
     pub params: ParamsFiles,
-    /// Device type to measure [default: cpu]
+    /// Device type to measure [default: cpu, or cuda in a cluster's job that has GPUs]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
     /// Dtype of the models that declare none [default: f32 on CPUs, bf16 on GPUs]

@@ -30,7 +30,7 @@ pub fn set_threads(threads: usize) -> Result<()> {
 
 /// Help text for too few GPUs.
 const TOO_FEW_GPUS: &str = "each rank needs its own GPU: list one per rank of this machine in `CUDA_VISIBLE_DEVICES`, or \
-    lower `--ranks` to the number of visible GPUs";
+    lower `--ranks` to the number of visible GPUs; `--device cpu` runs the same program on the CPU";
 
 /// Fails if two ranks have the same GPU. It compares UUIDs, since ranks that each see one GPU all call it GPU 0.
 pub fn distinct(uuids: &[String]) -> Result<()> {

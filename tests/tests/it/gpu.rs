@@ -218,6 +218,29 @@ fn run_as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str
 }
 
 #[test]
+fn launcher_processes_stop_if_only_some_have_gpus() {
+    let scene = scene();
+    let address = rlhf_comm::gloo::meeting_point();
+    let run = |task: &str, gpus: &str| {
+        let variables = [
+            ("RLHF_TASK", task),
+            ("RLHF_TASKS", "2"),
+            ("RLHF_MEET", &address),
+            ("RLHF_DEVICE", ""),
+            ("RLHF_GPU_COUNT", gpus),
+        ];
+        crate::doctor::on_gpu(&scene, &variables, &["run", "grpo.rlhf", "--out", "run", "--patience", "300"])
+    };
+
+    let (first, second) = std::thread::scope(|scope| {
+        let second = scope.spawn(|| run("1", "0"));
+        (run("0", "1"), second.join().unwrap())
+    });
+    assert_eq!((first.code, second.code), (1, 1), "{}{}", first.err, second.err);
+    assert!((first.err + &second.err).contains("uses a GPU, but rank 1"));
+}
+
+#[test]
 fn slow_ranks_use_local_gpus_under_any_task_distribution() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);

@@ -22,7 +22,7 @@ pub mod setup;
 pub mod sweep;
 
 use rlhf_driver::hardware::gpus;
-use rlhf_driver::run::requested_device;
+use rlhf_driver::run::required_device;
 use rlhf_driver::{DeviceType, Level, Program, Result};
 use rlhf_lang::compile::Compiled;
 
@@ -37,9 +37,9 @@ fn compile(program: &Program) -> Compiled {
     compiled
 }
 
-/// Returns the device of a command that takes the CPU unless it is told otherwise.
+/// Returns the device of a command that takes the CPU unless it is told otherwise, or is part of a cluster's job.
 fn device_or_cpu(flag: Option<DeviceArg>) -> Result<DeviceType> {
-    Ok(requested_device(flag.map(Into::into))?.unwrap_or_else(|| {
+    Ok(required_device(flag.map(Into::into))?.unwrap_or_else(|| {
         mention_gpu("using the CPU; `--device cuda` uses");
         DeviceType::Cpu
     }))

@@ -225,13 +225,37 @@ fn fallback_does_not_hide_other_errors() {
 }
 
 #[test]
-fn launcher_processes_all_default_to_the_cpu() {
+fn launcher_processes_all_default_to_the_gpus() {
     let machine = Machine::new();
-    let task = |index| [("RLHF_TASK", index), ("RLHF_TASKS", "2"), ("RLHF_MEET", "127.0.0.1:29500")];
-    assert_contains(&machine.run("", &task("0"), "cpu"), "only with `--device cuda`");
+    let task = |index, gpus| {
+        [("RLHF_TASK", index), ("RLHF_TASKS", "2"), ("RLHF_MEET", "127.0.0.1:29500"), ("RLHF_DRY_GPUS", gpus)]
+    };
+    for (gpus, device) in [("2", "cuda"), ("0", "cpu")] {
+        machine.run("", &task("0", gpus), device);
+        machine.rlhf("run sums.rlhf --out run", &task("1", gpus), 0);
+        assert_contains(&machine.0.read("run/ranks/1.json"), &format!(r#""device":"{device}""#));
+    }
+}
 
-    machine.rlhf("run sums.rlhf --out run", &task("1"), 0);
-    assert_contains(&machine.0.read("run/ranks/1.json"), r#""device":"cpu""#);
+#[test]
+fn cluster_job_stops_instead_of_falling_back_to_the_cpu() {
+    let machine = Machine::new();
+    let slurm = [("SLURM_JOB_ID", "7")];
+    let torchrun = [("RANK", "0"), ("WORLD_SIZE", "1")];
+    for (job, fault, reason) in [
+        (&slurm[..], ("ON_GPU", "exit 1"), "R402"),
+        (&slurm, ("RLHF_DRY_FREE_MIB", "1"), "P201"),
+        (&torchrun, ("ON_GPU", "exit 1"), "R402"),
+    ] {
+        let failing = [job, &[fault]].concat();
+        let output = machine.rlhf("run sums.rlhf", &failing, 1);
+        assert!(output.contains(reason) && !output.contains("using the CPU"), "{output}");
+    }
+
+    // A faulty driver is left to the rank, which reports it.
+    assert_contains(&machine.run("", &[slurm[0], ("RLHF_DRY_INIT_ERROR", "803")], "cuda"), "error 803");
+    machine.run("--device cpu", &slurm, "cpu");
+    machine.run("", &[slurm[0], NO_GPU], "cpu");
 }
 
 #[test]

@@ -77,6 +77,9 @@ const LAUNCHERS: [LauncherVariables; 7] = [
     },
 ];
 
+/// Variables that SLURM, PBS, LSF and Flux set in a job, even if no launcher runs in it.
+const SCHEDULER_JOBS: [&str; 4] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "FLUX_JOB_ID"];
+
 /// torchrun's count of restarts, which each machine's agent keeps by itself.
 const AGENT_RESTARTS: &str = "TORCHELASTIC_RESTART_COUNT";
 
@@ -97,6 +100,13 @@ impl LauncherEnv {
                  itself",
             )
         })
+    }
+
+    /// Whether a scheduler or a launcher has started this process, also as the only one of its job.
+    pub(crate) fn is_cluster_job() -> bool {
+        let is_set = |name: &str| std::env::var(name).is_ok_and(|value| !value.trim().is_empty());
+        SCHEDULER_JOBS.into_iter().any(is_set)
+            || LAUNCHERS.iter().any(|launcher| is_set(launcher.task) && is_set(launcher.tasks))
     }
 
     /// The error names the variable that is invalid or missing.

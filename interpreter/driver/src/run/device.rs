@@ -1,4 +1,5 @@
 //! The device of a new run. Without `--device` it tries the GPUs, and falls back to the CPU if it cannot start on them.
+//! A job of a cluster does not fall back.
 
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number;
@@ -8,6 +9,7 @@ use super::Request;
 use super::placing::Placed;
 use crate::error::as_warning;
 use crate::hardware::gpus;
+use crate::launch::LauncherEnv;
 use crate::{Error, Result};
 
 /// Variable with the default of `--device` for new runs.
@@ -18,7 +20,7 @@ const ALL_REDUCE: &str = "RLHF_ALL_REDUCE";
 /// A run's device, and how it was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceChoice {
-    /// The user or the stored run names it, or there is no other.
+    /// The user, the stored run or a cluster's job decides it, or there is no other.
     Fixed(DeviceType),
     /// The GPUs, unless the run cannot start on them.
     TryGpus,
@@ -28,23 +30,14 @@ pub enum DeviceChoice {
 
 impl DeviceChoice {
     pub(super) fn of_new_run(request: &Request) -> Result<DeviceChoice> {
-        if let Some(device) = requested_device(request.options.device)? {
+        if let Some(device) = required_device(request.options.device)? {
             return Ok(DeviceChoice::Fixed(device));
-        }
-        // The processes of a launcher cannot agree on a device before their ranks start, so all take the CPU. The first
-        // one goes on below, to warn if it has GPUs.
-        if !request.is_first() {
-            return Ok(DeviceChoice::Fixed(DeviceType::Cpu));
         }
 
         let probe = gpus::probe();
-        let is_one_of_several = request.launched.as_ref().is_some_and(|launched| launched.tasks > 1);
         Ok(match probe.failure {
             Some(failure) => DeviceChoice::Fallback(failure),
             None if probe.gpus.is_empty() => DeviceChoice::Fixed(DeviceType::Cpu),
-            None if is_one_of_several => {
-                DeviceChoice::Fallback("a run of several processes takes the GPUs only with `--device cuda`".into())
-            }
             None => DeviceChoice::TryGpus,
         })
     }
@@ -88,6 +81,16 @@ pub fn requested_device(flag: Option<DeviceType>) -> Result<Option<DeviceType>> 
             Err(Error::usage(format!("{DEVICE}={other} names no device"), "set it to `cpu` or `cuda`, or unset it"))
         }
     }
+}
+
+/// Returns the [`requested_device`], or else the GPUs if this process is part of a cluster's job and its machine has any,
+/// even faulty ones. On the CPU it would waste the allocation, and the job's other processes could not follow it there.
+pub fn required_device(flag: Option<DeviceType>) -> Result<Option<DeviceType>> {
+    let of_cluster_job = || {
+        let probe = LauncherEnv::is_cluster_job().then(gpus::probe)?;
+        (probe.failure.is_some() || !probe.gpus.is_empty()).then_some(DeviceType::Cuda)
+    };
+    Ok(requested_device(flag)?.or_else(of_cluster_job))
 }
 
 /// Refuses an unknown `RLHF_ALL_REDUCE`, which ranks would find only after the downloads or a cluster's queue.

@@ -123,6 +123,7 @@ pub fn meet(
     let (ids, names): (Vec<_>, Vec<_>) =
         identities.iter().map(|identity| identity.split_once(' ').unwrap_or_default()).unzip();
     let machines = Machines::named(&ids);
+    check_same_device(&gloo, kind, &names)?;
     let hosts = Hosts::new(names);
 
     let with_timeout = |gloo: Gloo| match waits {
@@ -160,6 +161,17 @@ pub fn meet(
         hosts,
         rank_args: rank_args.cloned(),
     })
+}
+
+/// Fails on all ranks if only some have GPUs. Each process of a launcher chooses the device by its own machine.
+fn check_same_device(gloo: &Gloo, kind: job::DeviceType, hosts: &[&str]) -> Result<()> {
+    let devices = gloo.gather("device", if kind == job::DeviceType::Cpu { "cpu" } else { "cuda" })?;
+    let first_on = |name: &str| devices.iter().position(|device| device == name);
+    let Some((on_cpu, on_gpu)) = first_on("cpu").zip(first_on("cuda")) else { return Ok(()) };
+
+    let message =
+        format!("rank {on_gpu} on {} uses a GPU, but rank {on_cpu} on {} uses the CPU", hosts[on_gpu], hosts[on_cpu]);
+    Err(Fault::new(message).help("give every process a GPU, or give all of them `--device cpu`"))
 }
 
 /// The rendezvous of a rank with fake peers. All peers count as ranks of its machine, which rehearses the routes of the plan's machines.
