@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use digest_io::IoWrapper;
+use rlhf_base::disk::free_bytes;
 use rlhf_graph::display::number;
 use rlhf_http::{Fault, Response, header};
-use rustix::fs::statvfs;
 use sha2::{Digest, Sha256};
 use url::Url;
 
@@ -167,12 +167,6 @@ fn remove_partial_files(folder: &Path, etag: &str, is_removed: impl Fn(&FoundPar
         // The file may be gone already, or belong to another user.
         let _ = fs::remove_file(file.path);
     }
-}
-
-/// Returns the free bytes on a folder's disk, if the file system reports them.
-pub fn free_bytes(folder: &Path) -> Option<u64> {
-    let disk = statvfs(folder).ok()?;
-    (disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// A partly downloaded file with its running hash.

@@ -115,7 +115,7 @@ impl<'s> Remote<'s> {
         observer.message(&format!("downloading {id} ({count}{size}) from {endpoint}"));
 
         let cache = self.client.settings.cache.as_deref();
-        if let (Some(free), Some(total)) = (cache.and_then(blob::free_bytes), total)
+        if let (Some(free), Some(total)) = (cache.and_then(rlhf_base::disk::free_bytes), total)
             && free < total
         {
             let free = number::bytes(free);
