@@ -6,8 +6,6 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use serde::Deserialize;
 
 use super::repo_id::RepoId;
@@ -96,11 +94,11 @@ impl CachedRepo {
             fs::create_dir_all(&self.locks)?;
             // The lock file is group-writable, for users who share the cache.
             let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o664).open(&path)?;
-            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            match file.try_lock() {
                 Ok(()) => {}
-                Err(Errno::WOULDBLOCK) => {
+                Err(fs::TryLockError::WouldBlock) => {
                     on_wait();
-                    flock(&file, FlockOperation::LockExclusive)?;
+                    file.lock()?;
                 }
                 // Without locks, two processes may download the same file.
                 Err(_) => return Ok(None),

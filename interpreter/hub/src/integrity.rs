@@ -15,7 +15,6 @@ use digest_io::IoWrapper;
 use rlhf_base::disk;
 use rlhf_checkpoint::{Error, files};
 use rlhf_graph::display::number;
-use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
 
 use super::directory;
@@ -79,7 +78,7 @@ fn wrong_hash(blob: &Path) -> io::Result<Option<String>> {
     let stamp = stamp(blob)?;
     // The processes of a run wait for the first of them, instead of each reading the file.
     let mut record = open_record(blob);
-    if record.as_ref().is_some_and(|record| flock(record, FlockOperation::LockExclusive).is_ok()) && is_recorded(blob) {
+    if record.as_ref().is_some_and(|record| record.lock().is_ok()) && is_recorded(blob) {
         return Ok(None);
     }
 

@@ -4,15 +4,13 @@
 //! ends with its process, however that ends.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_base::{disk, host_name};
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use tempfile::NamedTempFile;
 
 use super::gpus::{self, Gpu};
@@ -43,7 +41,7 @@ impl Turn {
             File::create(&path).or_else(|_| File::open(&path)).ok()
         });
         let deadline = Instant::now() + MAX_WAIT;
-        let is_taken = |file: &File| flock(file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK);
+        let is_taken = |file: &File| matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         while lock.as_ref().is_some_and(is_taken) && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -66,7 +64,7 @@ impl Turn {
             // The first claim on a GPU includes what other programs hold, so that the sum of its claims is all its use.
             let others = if gpu.is_claimed { 0 } else { gpu.held() };
             write!(file, "{}", bytes + others).ok()?;
-            flock(file.as_file(), FlockOperation::LockExclusive).ok()?;
+            file.as_file().lock().ok()?;
             Some(file)
         };
         Claims { _files: gpus.iter().filter_map(claim).collect() }
@@ -99,7 +97,7 @@ fn claim_files() -> impl Iterator<Item = PathBuf> {
 /// The bytes of a claim; `None` if its run has ended.
 fn claimed_bytes(path: &Path) -> Option<u64> {
     let file = File::open(path).ok()?;
-    if flock(&file, FlockOperation::NonBlockingLockShared) != Err(Errno::WOULDBLOCK) {
+    if !matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
         return None;
     }
     let mut text = String::new();

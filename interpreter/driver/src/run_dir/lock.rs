@@ -7,7 +7,7 @@
 //! lines into the file [`OWNER`]: a random id, its host and its pid. It renews the lease by touching that file every
 //! second, and ends it by truncating the file to the id.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,6 @@ use std::time::{Duration, Instant, SystemTime};
 use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_base::owner::{self, LOCK, OWNER};
 use rlhf_base::{disk, host_name, untrusted};
-use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
@@ -88,10 +87,10 @@ pub fn wait_for_release(dir: &Path, policy: &FaultPolicy) {
 /// downgrades to a shared lock, so that the rank which writes to the directory can hold it too.
 pub fn lock_file(dir: &Path) -> Result<File> {
     let file = untrusted::append(&dir.join(LOCK)).map_err(|e| unlockable(dir, e))?;
-    if let Err(Errno::WOULDBLOCK) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    if let Err(TryLockError::WouldBlock) = file.try_lock() {
         return Err(still_running(dir, ""));
     }
-    let _ = flock(&file, FlockOperation::NonBlockingLockShared);
+    let _ = file.try_lock_shared();
     Ok(file)
 }
 

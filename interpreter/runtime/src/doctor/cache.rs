@@ -10,7 +10,6 @@ use rlhf_base::disk;
 use rlhf_formats::doctor::{DoctorJob, Finding, Verdict};
 use rlhf_graph::Dtype;
 use rlhf_kernels::{cuda, philox};
-use rustix::fs::{FlockOperation, flock};
 
 use super::system;
 use crate::fault::Result;
@@ -34,7 +33,7 @@ impl VerdictCache {
         let lock = path.as_ref().and_then(|path| File::create(path.with_extension("lock")).ok());
         let waiting_since = SystemTime::now();
         // On a file system without locks every rank checks for itself.
-        let lock = lock.filter(|file| flock(file, FlockOperation::LockExclusive).is_ok());
+        let lock = lock.filter(|file| file.lock().is_ok());
         Ok(VerdictCache { path, _lock: lock, waiting_since })
     }
 

@@ -11,7 +11,6 @@ use rlhf_base::{owner, secrets, untrusted};
 use rlhf_graph::display::number;
 use rlhf_plan::job::{Event, METRICS, MetricsLine, Report, SAMPLES};
 use rlhf_text::Message;
-use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -98,7 +97,7 @@ impl RunLogs {
     pub fn open(out: &Path) -> Result<Self> {
         let lock = untrusted::append(&out.join(owner::LOCK))?;
         // On a file system without locks, the run continues unprotected.
-        let _ = flock(&lock, FlockOperation::NonBlockingLockShared);
+        let _ = lock.try_lock_shared();
 
         let log = |name| Log { path: out.join(name), unwritten: String::new() };
         let metrics = log(METRICS);
