@@ -466,7 +466,7 @@ fn trial_key(
             ((file.as_str(), function.as_str()), scripts.unwrap_or_default())
         }
         RewardSource::Command { command, .. } => {
-            let words = command.split_whitespace();
+            let words = local_code::command_words(command).into_iter();
             let scripts = words.filter_map(|word| files::find(command_folder(reward, folder), word));
             ((command.as_str(), ""), scripts.collect())
         }

@@ -63,9 +63,7 @@ fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
         }
         RewardSource::Command { command, .. } => {
             let folder = command_folder(reward, folder);
-            // A quoted part may be one path, or a command for a shell.
-            let quoted = || command.split(['"', '\'']);
-            let words = Vec::from_iter(quoted().flat_map(str::split_whitespace).chain(quoted()));
+            let words = command_words(command);
             let modules = words.windows(2).filter(|pair| pair[0] == "-m");
             let modules = modules.flat_map(|pair| module_files(folder, &format!("{}.__main__", pair[1])));
             words
@@ -77,6 +75,12 @@ fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
         }
         RewardSource::Http { .. } => vec![],
     }
+}
+
+/// The parts of a command that may be paths. A quoted part may be one path, or code for a shell or for `python -c`.
+pub(crate) fn command_words(command: &str) -> Vec<&str> {
+    let quoted = || command.split(['"', '\'']);
+    quoted().flat_map(str::split_whitespace).chain(quoted()).collect()
 }
 
 /// Whether a file has the extension of a script, or has no extension and is executable.

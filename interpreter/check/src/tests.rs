@@ -210,6 +210,21 @@ fn reward_trial_repeats_when_imported_module_changes() {
 }
 
 #[test]
+fn reward_trial_repeats_when_a_quoted_script_of_a_command_changes() {
+    let folder = Folder::new();
+    folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
+    let program = SCORED.replace(r#"python("exact.py:score")"#, r#"command("sh 'my score.sh'")"#);
+    assert_ne!(program, SCORED);
+
+    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
+    for (result, expected) in [("0", true), ("1.0", false)] {
+        folder.write("my score.sh", &format!("while read -r call; do echo {result}; done\n"));
+        let (_, diagnostics) = folder.check_in(&mut session, &program);
+        assert_eq!(codes(&diagnostics).contains(&"D313"), expected, "{diagnostics:#?}");
+    }
+}
+
+#[test]
 fn reward_trial_ignores_identifier_columns() {
     for (column, is_tried) in [("result", true), ("seed", false), ("task_id", false)] {
         let folder = Folder::new();
