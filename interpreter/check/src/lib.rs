@@ -31,14 +31,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rlhf_base::files;
 use rlhf_data::{Overlaps, RowReview};
 use rlhf_hub::progress::Observer;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardId, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
-use rlhf_workers::process::{UserCode, command_folder};
 use rlhf_workers::python;
 use serde::Serialize;
 
@@ -459,22 +457,14 @@ fn trial_key(
     data_stamps: &[&[Stamp]],
     (folder, python): (&Path, &str),
 ) -> Option<String> {
-    let (code, scripts) = match &reward.source {
-        RewardSource::Python { file, function, .. } => {
-            // Editing an imported module changes the reward, though the script is the same.
-            let scripts = UserCode::local_file(folder, file).map(|p| rule::reward_trial::scripts(&p));
-            ((file.as_str(), function.as_str()), scripts.unwrap_or_default())
-        }
-        RewardSource::Command { command, .. } => {
-            let words = local_code::command_words(command).into_iter();
-            let scripts = words.filter_map(|word| files::find(command_folder(reward, folder), word));
-            ((command.as_str(), ""), scripts.collect())
-        }
+    let code = match &reward.source {
+        RewardSource::Python { file, function, .. } => (file.as_str(), function.as_str()),
+        RewardSource::Command { command, .. } => (command.as_str(), ""),
         // A service may be slow, or bill its calls.
         RewardSource::Http { .. } => return None,
     };
 
-    let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
+    let scripts: Vec<Stamp> = local_code::possible_inputs(reward, folder).iter().map(|p| stamp(p)).collect();
     let columns = view.data.iter().flat_map(|data| &data.columns);
     let mappings = Vec::from_iter(columns.map(|column| (&column.name, &column.source)));
     result_cache::key(&(

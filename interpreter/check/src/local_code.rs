@@ -8,6 +8,7 @@ use rlhf_base::{disk, files, untrusted};
 use rlhf_lang::graph::{Graph, Reward, RewardSource};
 use rlhf_workers::process::{UserCode, command_folder};
 use tree_sitter::Node;
+use walkdir::{DirEntry, WalkDir};
 
 use crate::rule::python_names::{children, parse};
 
@@ -19,6 +20,10 @@ const LOADERS: [&str; 5] = ["importlib", "__import__", "runpy", "sys.path", "exe
 
 /// Bytes above which a file is not taken for Python source.
 const MAX_SOURCE_BYTES: u64 = 4 << 20;
+
+/// Limits of the search for Python files that no `import` names.
+const MAX_SEARCHED_ENTRIES: usize = 1024;
+const MAX_SEARCH_DEPTH: usize = 3;
 
 /// The absolute paths of the files that a program names, and of the modules that those import from their folders or the program's.
 pub fn local_code(graph: &Graph, folder: &Path) -> BTreeSet<PathBuf> {
@@ -54,6 +59,31 @@ pub fn loads_unnamed_code(reward: &Reward, folder: &Path) -> bool {
     texts.any(|text| LOADERS.iter().any(|loader| text.contains(loader)))
 }
 
+/// The files whose change may change a reward: its code, the other files in its command, and the code that it may load.
+pub(crate) fn possible_inputs(reward: &Reward, folder: &Path) -> BTreeSet<PathBuf> {
+    let mut paths = reward_code(std::slice::from_ref(reward), folder);
+    if let RewardSource::Command { command, .. } = &reward.source {
+        let named =
+            command_words(command).into_iter().flat_map(|word| files::find(command_folder(reward, folder), word));
+        paths.extend(named.filter(|path| path.is_file()));
+    }
+    if loads_unnamed_code(reward, folder) {
+        paths.extend(named_files(reward, folder).iter().flat_map(|script| python_files(&disk::parent(script))));
+    }
+    paths
+}
+
+/// The Python files in and below a folder. The search is breadth-first, so that a large folder of data does not use up its limit.
+fn python_files(folder: &Path) -> Vec<PathBuf> {
+    let is_visible = |entry: &DirEntry| entry.depth() == 0 || !entry.file_name().as_encoded_bytes().starts_with(b".");
+    let at_depth = |depth| {
+        let entries = WalkDir::new(folder).max_depth(depth).into_iter().filter_entry(is_visible);
+        entries.flatten().filter(move |entry| entry.depth() == depth)
+    };
+    let paths = (1..=MAX_SEARCH_DEPTH).flat_map(at_depth).take(MAX_SEARCHED_ENTRIES).map(DirEntry::into_path);
+    paths.filter(|path| path.extension() == Some("py".as_ref())).collect()
+}
+
 /// The code files that a reward's declaration names: its Python files, or the scripts and `-m` modules in its command.
 fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
     match &reward.source {
@@ -78,7 +108,7 @@ fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
 }
 
 /// The parts of a command that may be paths. A quoted part may be one path, or code for a shell or for `python -c`.
-pub(crate) fn command_words(command: &str) -> Vec<&str> {
+fn command_words(command: &str) -> Vec<&str> {
     let quoted = || command.split(['"', '\'']);
     quoted().flat_map(str::split_whitespace).chain(quoted()).collect()
 }

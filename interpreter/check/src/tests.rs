@@ -193,19 +193,20 @@ const SCORED: &str = "data rows = jsonl(\"rows.jsonl\") { question: text, answer
 
 #[test]
 fn reward_trial_repeats_when_imported_module_changes() {
-    let folder = Folder::new();
-    folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
-    folder.write(
-        "exact.py",
-        "import os, sys\nsys.dont_write_bytecode = True\n\
-         sys.path.insert(0, os.path.dirname(__file__))\nfrom rules.exact import score\n",
-    );
+    for (module, import) in [
+        ("rules/of/the/game.py", "from rules.of.the.game import score"),
+        ("lib/hidden.py", "sys.path.insert(0, os.path.dirname(__file__) + '/lib')\nfrom hidden import score"),
+    ] {
+        let folder = Folder::new();
+        folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
+        folder.write("exact.py", &format!("import os, sys\nsys.dont_write_bytecode = True\n{import}\n"));
 
-    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
-    for (result, expected) in [("0", true), ("1.0", false)] {
-        folder.write("rules/exact.py", &format!("def score(response, answer): return {result}\n"));
-        let (_, diagnostics) = folder.check_in(&mut session, SCORED);
-        assert_eq!(codes(&diagnostics).contains(&"D313"), expected, "{diagnostics:#?}");
+        let mut session = Session::with(ResultCache::at(None), Scripts::Run);
+        for (result, expected) in [("0", true), ("1.0", false)] {
+            folder.write(module, &format!("def score(response, answer): return {result}\n"));
+            let (_, diagnostics) = folder.check_in(&mut session, SCORED);
+            assert_eq!(codes(&diagnostics).contains(&"D313"), expected, "{diagnostics:#?}");
+        }
     }
 }
 

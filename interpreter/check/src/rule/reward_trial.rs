@@ -5,8 +5,7 @@
 //! trial at most imports the reward.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
-use std::fs::DirEntry;
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -34,10 +33,6 @@ const QUICK_ROWS: usize = 64;
 pub const TIME_BEFORE_RUN: Duration = Duration::from_secs(1);
 /// Calls between two checks of the time limit.
 const CALLS_PER_CHUNK: usize = 8;
-/// Directory entries searched for the modules that a script may import.
-const MAX_SEARCHED_ENTRIES: usize = 1024;
-/// Folder levels below a script that are searched for modules.
-const MAX_SEARCH_DEPTH: usize = 2;
 /// A reward that takes longer to call is left to the run.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an import, which may load large packages. It does not count for the calls.
@@ -499,32 +494,6 @@ fn calls<'r>(
 ) -> (Vec<&'r Row>, Vec<Vec<Json>>) {
     let call = |row| Some((row, arguments_with(scoring, reward, row, &context.gold_response(row)?)?));
     rows.iter().filter_map(call).collect()
-}
-
-/// The Python files that a script may import, itself included: in its folder and in the folders there,
-/// at most [`MAX_SEARCHED_ENTRIES`] of them.
-pub fn scripts(script: &Path) -> Vec<PathBuf> {
-    let mut scripts = vec![script.to_path_buf()];
-    let mut folders = VecDeque::from([(rlhf_base::disk::parent(script), 0)]);
-    let mut remaining = MAX_SEARCHED_ENTRIES;
-    while let Some((folder, depth)) = folders.pop_front() {
-        let entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
-        let mut entries: Vec<DirEntry> = entries.take(remaining).collect();
-        remaining -= entries.len();
-        entries.sort_by_key(DirEntry::file_name);
-
-        for entry in entries {
-            let path = entry.path();
-            let name = entry.file_name();
-            let hidden = name.as_encoded_bytes().starts_with(b".") || name == "__pycache__";
-            match entry.file_type() {
-                Ok(t) if t.is_dir() && depth < MAX_SEARCH_DEPTH && !hidden => folders.push_back((path, depth + 1)),
-                _ if path.extension().is_some_and(|e| e == "py") => scripts.push(path),
-                _ => {}
-            }
-        }
-    }
-    scripts
 }
 
 pub(super) fn abbreviate(cell: &Json) -> String {
