@@ -5,8 +5,7 @@ use std::io::{Cursor, Error, ErrorKind, Read, Result, Seek, SeekFrom};
 use std::path::Path;
 
 use bzip2::read::MultiBzDecoder;
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs_io::DecodeReaderBytes;
 use flate2::read::{DeflateDecoder, MultiGzDecoder};
 use lzma_rust2::XzReader;
 use zip::{CompressionMethod, ZipArchive};
@@ -39,21 +38,19 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
         Some(XZ) => Box::new(XzReader::new(file, true)),
         Some(ZSTD) => Box::new(zstd::Decoder::new(file)?),
         Some(_) => open_zip(file)?,
-        None if utf16(&start).is_none() => {
-            return Ok(Input { bytes: Box::new(file), plain: true });
-        }
         None => Box::new(file),
     };
 
     let start = read_signature(&mut bytes)?;
-    let encoding = utf16(&start);
+    let is_utf16 = matches!(start[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    if !is_utf16 && start.contains(&0) {
+        return Err(Error::other("it has zero bytes, like UTF-16 without a byte order mark; save it as UTF-8"));
+    }
+
     let bytes = Cursor::new(start).chain(bytes);
     Ok(Input {
-        bytes: match encoding {
-            None => Box::new(bytes),
-            encoding => Box::new(DecodeReaderBytesBuilder::new().encoding(encoding).build(bytes)),
-        },
-        plain: false,
+        bytes: if is_utf16 { Box::new(DecodeReaderBytes::new(bytes)) } else { Box::new(bytes) },
+        plain: compression.is_none() && !is_utf16,
     })
 }
 
@@ -62,17 +59,6 @@ fn read_signature(bytes: &mut impl Read) -> Result<Vec<u8>> {
     let mut start = vec![];
     bytes.take(5).read_to_end(&mut start)?;
     Ok(start)
-}
-
-/// Detects UTF-16 by its byte order mark, or by the zero bytes of a text that starts in ASCII.
-fn utf16(start: &[u8]) -> Option<&'static Encoding> {
-    match *start {
-        [0xff, 0xfe, ..] => Some(UTF_16LE),
-        [0xfe, 0xff, ..] => Some(UTF_16BE),
-        [a, 0, b, 0, ..] if a > 0 && b > 0 => Some(UTF_16LE),
-        [0, a, 0, b, ..] if a > 0 && b > 0 => Some(UTF_16BE),
-        _ => None,
-    }
 }
 
 /// Opens the only file of a zip archive, ignoring macOS metadata.

@@ -262,13 +262,19 @@ fn json_reads_every_table_layout() {
 }
 
 #[test]
-fn load_decodes_utf_16() {
+fn load_decodes_utf_16_only_with_a_byte_order_mark() {
     let rows = "{\"t\": \"é\"}\r\n{\"t\": \"漢\"}\r\n";
     let little = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let big = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<u8>>();
     let marked = format!("\u{feff}{rows}");
-    for bytes in [little(rows), big(rows), little(&marked), big(&marked)] {
+    for bytes in [little(&marked), big(&marked)] {
         assert_eq!(texts("jsonl", bytes, "t"), [Some("é".into()), Some("漢".into())]);
+    }
+    for bytes in [little(rows), big(rows)] {
+        for format in ["jsonl", "json", "csv"] {
+            let [_, message, _] = load_error(format, &bytes, &[("t", Elem::Text)]);
+            assert!(message.contains("UTF-16 without a byte order mark"), "{message}");
+        }
     }
 }
 
