@@ -8,8 +8,8 @@ mod tiff;
 
 use std::io::{self, BufReader, Cursor, Read};
 
-use image::ImageDecoder;
 use image::codecs::bmp::BmpDecoder;
+use image::{ImageDecoder, RgbImage, imageops};
 use image_webp::WebPDecoder;
 use mozjpeg::{ColorSpace, Decompress};
 
@@ -238,14 +238,6 @@ impl Orientation {
         self.0 >= 5
     }
 
-    fn flips_rows(self) -> bool {
-        matches!(self.0, 3 | 4 | 6 | 7)
-    }
-
-    fn flips_columns(self) -> bool {
-        matches!(self.0, 2 | 3 | 7 | 8)
-    }
-
     fn size(self, stored: Size) -> Size {
         if self.is_transposed() { Size { height: stored.width, width: stored.height } } else { stored }
     }
@@ -255,21 +247,18 @@ impl Orientation {
             return stored;
         }
 
-        let size = self.size(stored.size);
-        let pixel = |index: usize| {
-            let mut row = index / size.width;
-            let mut column = index % size.width;
-            if self.is_transposed() {
-                std::mem::swap(&mut row, &mut column);
-            }
-            if self.flips_rows() {
-                row = stored.size.height - 1 - row;
-            }
-            if self.flips_columns() {
-                column = stored.size.width - 1 - column;
-            }
-            stored.rgb[row * stored.size.width + column]
-        };
-        Pixels { size, rgb: (0..size.area()).map(pixel).collect() }
+        let Size { height, width } = stored.size;
+        let image = RgbImage::from_raw(width as u32, height as u32, stored.rgb.into_flattened());
+        let mut image = image.expect("there is a color for each pixel");
+        if self.is_transposed() {
+            image = imageops::rotate90(&image);
+        }
+        match self.0 {
+            2 | 5 => imageops::flip_horizontal_in_place(&mut image),
+            3 | 8 => imageops::rotate180_in_place(&mut image),
+            4 | 7 => imageops::flip_vertical_in_place(&mut image),
+            _ => {}
+        }
+        Pixels { size: self.size(stored.size), rgb: image.as_chunks().0.to_vec() }
     }
 }
