@@ -1,6 +1,8 @@
 //! Reads the configurations and splits that a Hugging Face dataset card declares.
 
-use super::yaml::Yaml;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
 /// Files with this metadata: the card's front matter, and a YAML file that overrides it.
 pub const CARDS: [&str; 2] = ["README.md", ".huggingface.yaml"];
@@ -17,6 +19,21 @@ pub(crate) struct Configuration {
     pub splits: Option<Vec<(String, Vec<String>)>>,
 }
 
+/// The part of a card's metadata that is read. A [`Value`] has several forms.
+#[derive(Deserialize)]
+struct Card {
+    configs: Option<Vec<DeclaredConfiguration>>,
+    dataset_info: Option<Value>,
+}
+
+#[derive(Deserialize)]
+struct DeclaredConfiguration {
+    config_name: String,
+    default: Option<String>,
+    data_dir: Option<String>,
+    data_files: Option<Value>,
+}
+
 /// The declared configurations in order, possibly none. `text` reads a file of [`CARDS`].
 ///
 /// The error names the file and the problem.
@@ -29,13 +46,12 @@ pub(crate) fn configurations(text: &dyn Fn(&str) -> Option<String>) -> Result<Ve
             continue;
         };
 
-        let yaml = Yaml::read(yaml).map_err(|e| format!("{name} is no YAML: {e}"))?;
-        let declared = yaml.get("configs").and_then(Yaml::list);
-        if let Some(declared) = declared.filter(|declared| !declared.is_empty()) {
-            let parsed: Result<Vec<_>, _> = declared.iter().map(|item| configuration(item)).collect();
+        let card = parse(yaml).map_err(|e| format!("{name} has invalid metadata: {e}"))?;
+        if let Some(declared) = card.configs.filter(|declared| !declared.is_empty()) {
+            let parsed: Result<Vec<_>, _> = declared.into_iter().map(configuration).collect();
             let mut configs = parsed.map_err(|e| format!("{name}: {e}"))?;
             if !configs.iter().any(|config| config.default) {
-                let described = described(&yaml);
+                let described = card.dataset_info.as_ref().and_then(described);
                 for config in &mut configs {
                     config.default = Some(&config.name) == described.as_ref();
                 }
@@ -44,6 +60,21 @@ pub(crate) fn configurations(text: &dyn Fn(&str) -> Option<String>) -> Result<Ve
         }
     }
     Ok(vec![])
+}
+
+fn parse(yaml: &str) -> Result<Card, serde_saphyr::Error> {
+    let options = serde_saphyr::options! {
+        // Some cards have thousands of configurations, which share one anchor. The limits on expanding aliases remain.
+        budget: serde_saphyr::budget! { max_events: usize::MAX, max_nodes: usize::MAX, enforce_alias_anchor_ratio: false },
+        duplicate_keys: DuplicateKeyPolicy::LastWins,
+        // Splits have names such as `no`, `007`, `2024_10` and `nan`.
+        strict_booleans: true,
+        leading_zero_numbers_as_strings: true,
+        allow_numeric_underscores: false,
+        non_finite_float_policy: NonFiniteFloatPolicy::AsString,
+        with_snippet: false,
+    };
+    serde_saphyr::from_str_with_options(yaml, options)
 }
 
 /// The YAML front matter between two `---` lines.
@@ -65,57 +96,45 @@ fn front_matter(text: &str) -> Option<&str> {
 }
 
 /// The configuration that `dataset_info` describes, if it describes a single one.
-fn described(document: &Yaml) -> Option<String> {
-    let info = document.get("dataset_info")?;
-    let only = match info.list() {
-        Some([item]) => &**item,
-        Some(_) => return None,
-        None => info,
+fn described(info: &Value) -> Option<String> {
+    let only = match info {
+        Value::Array(items) if items.len() == 1 => &items[0],
+        _ => info,
     };
     only.get("config_name").and_then(text)
 }
 
-fn configuration(yaml: &Yaml) -> Result<Configuration, String> {
-    let name = yaml.get("config_name").and_then(text);
-    let name = name.ok_or("an item of `configs` has no `config_name`")?;
-
+fn configuration(declared: DeclaredConfiguration) -> Result<Configuration, String> {
+    let DeclaredConfiguration { config_name: name, default, data_dir, data_files } = declared;
     let invalid_files =
         || format!("`data_files` of `{name}` is neither a path, a list of paths, nor a list of `split` and `path`");
-    let splits = match yaml.get("data_files") {
-        None => None,
-        Some(files) => Some(splits(files).ok_or_else(invalid_files)?),
-    };
-
-    let default = yaml.get("default").and_then(text);
     Ok(Configuration {
         default: name == "default" || default.is_some_and(|d| matches!(&*d.to_lowercase(), "true" | "yes" | "on")),
-        folder: yaml.get("data_dir").and_then(text),
-        splits,
+        folder: data_dir,
+        splits: data_files.map(|files| splits(&files).ok_or_else(invalid_files)).transpose()?,
         name,
     })
 }
 
 /// Parses the three forms of `data_files`.
-fn splits(files: &Yaml) -> Option<Vec<(String, Vec<String>)>> {
-    let split = |item: &Yaml| {
-        let name = item.get("split").and_then(text)?;
-        Some((name, paths(item.get("path")?)?))
-    };
-    match files.list() {
-        Some(items) if items.iter().any(|item| matches!(**item, Yaml::Map(_))) => {
-            items.iter().map(|item| split(item)).collect()
-        }
+fn splits(files: &Value) -> Option<Vec<(String, Vec<String>)>> {
+    let split = |item: &Value| Some((text(&item["split"])?, paths(&item["path"])?));
+    match files {
+        Value::Array(items) if items.iter().any(Value::is_object) => items.iter().map(split).collect(),
         _ => Some(vec![("train".into(), paths(files)?)]),
     }
 }
 
-fn paths(yaml: &Yaml) -> Option<Vec<String>> {
-    match yaml.list() {
-        Some(paths) => paths.iter().map(|path| text(path)).collect(),
-        None => text(yaml).map(|path| vec![path]),
+fn paths(value: &Value) -> Option<Vec<String>> {
+    match value {
+        Value::Array(paths) => paths.iter().map(text).collect(),
+        _ => text(value).map(|path| vec![path]),
     }
 }
 
-fn text(yaml: &Yaml) -> Option<String> {
-    yaml.text().map(String::from)
+fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => value.as_str().map(String::from),
+    }
 }

@@ -6,4 +6,3 @@ pub mod dataset_files;
 pub(crate) mod image_folder;
 mod pattern;
 mod splits;
-mod yaml;

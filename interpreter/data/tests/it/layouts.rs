@@ -145,7 +145,7 @@ fn selection_errors_list_the_available_names() {
     );
     assert!(
         refused(&files, Some("---\nconfigs: [\n---\n"), dataset(None, None))
-            .starts_with("`set` cannot be read: README.md is no YAML: ")
+            .starts_with("`set` cannot be read: README.md has invalid metadata: ")
     );
 }
 
@@ -160,7 +160,30 @@ fn card_with_exponential_aliases_is_refused() {
     assert_eq!(rows(dir.path(), &dataset(None, None)).unwrap(), ["a.jsonl"]);
 
     let message = refused(&["a.jsonl"], Some(&card(40)), dataset(None, None));
-    assert!(message.contains("README.md is no YAML: its aliases expand too far"), "{message}");
+    assert!(message.contains("README.md has invalid metadata: "), "{message}");
+}
+
+#[test]
+fn card_keeps_names_that_look_like_other_types() {
+    for name in ["no", "true", "007", "2024", "2024_10", "2.0", "nan", "inf"] {
+        let card = format!(
+            "---\r\nlicense: a\r\nlicense: b\r\nconfigs:\r\n- config_name: other\r\n- config_name: {name}\r\n  data_dir:\r\n  \
+             data_files:\r\n  - split: {name} # a comment\r\n    path: a.jsonl\r\ndataset_info:\r\n  config_name: {name}\r\n  \
+             features: [{{class_label: {{names: {{0: a, 1: b}}}}}}]\r\n---\r\n"
+        );
+        let dir = directory(&["a.jsonl", "b.jsonl"], Some(&card));
+        for config in [Some(name), None] {
+            assert_eq!(rows(dir.path(), &dataset(Some(name), config)).unwrap(), ["a.jsonl"], "{name}");
+        }
+    }
+}
+
+#[test]
+fn card_may_repeat_one_anchor_in_many_configurations() {
+    let configs = String::from_iter((1..500).map(|index| format!("- config_name: c{index}\n  data_files: *files\n")));
+    let card = format!("---\nconfigs:\n- config_name: c0\n  data_files: &files [a.jsonl]\n{configs}---\n");
+    let dir = directory(&["a.jsonl", "b.jsonl"], Some(&card));
+    assert_eq!(rows(dir.path(), &dataset(None, Some("c499"))).unwrap(), ["a.jsonl"]);
 }
 
 #[test]
