@@ -63,16 +63,17 @@ long_dry_large() { bench/dry --large --check; }
 long_budgets() { bench/dry --budgets; }
 long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" --player agent; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }
-long_targets() { tests/targets; }
-long_aarch64() { tests/aarch64/run "$rlhf"; }
+long_targets() { if_reachable "NOT COMPILED: Rust's targets" tests/targets; }
+long_aarch64() { if_reachable "NOT COMPILED: Rust's targets" tests/aarch64/run "$rlhf"; }
 long_workflows() { tests/workflows; }
+long_audit() { if_reachable "NOT AUDITED: the advisories" tests/audit; }
 
-# Only on GitHub, which can reach the advisories, is it a failure not to reach them.
-long_audit() {
+# A command exits with 75 if it cannot reach a server. That is a failure only on GitHub, which can reach them all.
+if_reachable() { # note for the summary, command…
     local status=0
-    tests/audit || status=$?
+    "${@:2}" || status=$?
     if [ $status != 75 ] || [ -n "${GITHUB_ACTIONS:-}" ]; then return $status; fi
-    echo "NOT AUDITED: the advisories cannot be reached from this machine" >>"$summary"
+    echo "$1 cannot be reached from this machine" >>"$summary"
 }
 
 long_one_rank() {
