@@ -42,7 +42,8 @@ pub(crate) fn configurations(text: &dyn Fn(&str) -> Option<String>) -> Result<Ve
         let Some(text) = text(name) else { continue };
         let yaml = if name.ends_with(".md") { front_matter(&text) } else { Some(text.as_str()) };
         // Other metadata is not parsed, so errors in it do not matter.
-        let Some(yaml) = yaml.filter(|yaml| yaml.lines().any(|l| l.starts_with("configs"))) else {
+        let Some(yaml) = yaml.filter(|yaml| yaml.split(['\n', '\r', '\u{feff}']).any(|l| l.starts_with("configs")))
+        else {
             continue;
         };
 
@@ -86,7 +87,7 @@ fn front_matter(text: &str) -> Option<&str> {
     }
 
     let mut end = 0;
-    for line in rest.split_inclusive('\n') {
+    for line in rest.split_inclusive(['\n', '\r']) {
         if end > 0 && line.trim_end() == "---" {
             return Some(&rest[..end]);
         }

@@ -179,6 +179,18 @@ fn card_keeps_names_that_look_like_other_types() {
 }
 
 #[test]
+fn card_is_read_with_any_line_ends_and_a_byte_order_mark() {
+    for end in ["\n", "\r\n", "\r"] {
+        let yaml = ["configs:", "- config_name: default", "  data_files: a.jsonl", ""].join(end);
+        for (name, text) in [("README.md", format!("---{end}{yaml}---{end}")), (".huggingface.yaml", yaml.clone())] {
+            let dir = directory(&["a.jsonl", "b.jsonl"], None);
+            std::fs::write(dir.path().join("set").join(name), format!("\u{feff}{text}")).unwrap();
+            assert_eq!(rows(dir.path(), &dataset(None, None)).unwrap(), ["a.jsonl"], "{text:?}");
+        }
+    }
+}
+
+#[test]
 fn card_may_repeat_one_anchor_in_many_configurations() {
     let configs = String::from_iter((1..500).map(|index| format!("- config_name: c{index}\n  data_files: *files\n")));
     let card = format!("---\nconfigs:\n- config_name: c0\n  data_files: &files [a.jsonl]\n{configs}---\n");
