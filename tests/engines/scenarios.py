@@ -13,10 +13,10 @@ from statistics import mean
 import numpy
 from files import FIXTURES, add_tool_calls, data_sets, write_checkpoint
 from safetensors.numpy import load_file, save_file
-from servers import ENVIRONMENTS, HERE, Run, Server, free_url, wait_until
+from served_teacher import teacher
+from servers import CONTEXT, CONTEXT_OPTION, ENVIRONMENTS, HERE, Run, Server, free_url, wait_until
 
 TOLERANCE = 1e-5
-CONTEXT = 200
 PROGRAM = """
 use std.grpo {{ group_relative }}
 use std.ppo {{ clipped }}
@@ -34,28 +34,6 @@ step over sums[B: 4], iterations: {iterations} {{
   }}
   {after}
   log reward: mean(r), shortest: min(len(roll, T))
-}}
-"""
-TEACHER = """
-use std.kl {{ top_kl }}
-param student: checkpoint = "./caller"
-data sums = jsonl("sums.jsonl") {{ question: text }}
-env counter() = python("tools.py:Counter", turns: 3, timeout: 900, otherwise: 0)
-model policy = causal(student, optim: adamw(1e-2))
-model loaded = causal(student)
-model served = causal("./caller", dtype: f32, engine: {engine})
-step over sums[B: 4], iterations: 2 {{
-  roll = generate(policy, chat(question), with: counter())[G: 4, T: ..40]
-  q = logp(served, roll)[V: 24]
-  same = logp(loaded, roll)[V]
-  own = logp(loaded, roll)[K: 24]
-  sampled = logp(served, roll)
-  expected = logp(loaded, roll)
-  train policy {{
-    minimize mean(top_kl(q, logp(policy, roll)[V], V)) - mean(logp(policy, roll) * roll.reward)
-  }}
-  log apart: max(abs(sampled - expected)), top_apart: max(max(abs(q - same), V))
-  log mass: mean(sum(exp(q), V) - sum(exp(own), K)), turns: max(roll.turns)
 }}
 """
 DEFAULTS = {
@@ -121,8 +99,7 @@ class Scene:
 
     def new_server(self, url, variables=None, **parts):
         program = self.write("server", **{"model": LORA.replace("model", "padded"), "engine": self.engine(url)} | parts)
-        context = "--max-model-len" if self.kind == "vllm" else "--context-length"
-        return Server(self.kind, program, f"{context} {CONTEXT}", variables)
+        return Server(self.kind, program, CONTEXT_OPTION[self.kind], variables)
 
     def run(self, name, *flags, variables=None, **parts):
         arguments = ["run", self.write(name, **parts).name, "--out", name, "--continue", "--threads", "1", *flags]
@@ -350,32 +327,6 @@ def likeliest(scene):
     after = "log top_apart: max(max(abs(q - p), V)), mass: mean(sum(exp(q), V) - sum(exp(own), K))"
     run = scene.run("likeliest", **TOOLS | {"before": before, "after": after}).wait()
     return max(*run.curve("top_apart"), *map(abs, run.curve("mass")))
-
-
-def teacher(scene):
-    """A served teacher against a loaded one, with more tokens than vLLM gives by default."""
-    url = free_url()
-    (scene.folder / "teacher.rlhf").write_text(TEACHER.format(engine=f'{scene.kind}("{url}", token: "ENGINE_KEY")'))
-    context = "--max-model-len" if scene.kind == "vllm" else "--context-length"
-    with Server(scene.kind, scene.folder / "teacher.rlhf", f"{context} {CONTEXT}"):
-        run = Run(scene.folder, "run", "teacher.rlhf", "--out", "teacher", "--threads", "1", "--layout", "d2").wait()
-
-        # The same letters in another order.
-        shutil.copytree(scene.folder / "caller", scene.folder / "foreign")
-        tokenizer = json.loads((scene.folder / "foreign/tokenizer.json").read_text())
-        tokenizer["model"]["vocab"] |= {"b": 7, "c": 6}
-        (scene.folder / "foreign/tokenizer.json").write_text(json.dumps(tokenizer))
-        foreign = Run(scene.folder, "run", "teacher.rlhf", "student=./foreign", "--out", "refused")
-        foreign.wait(1, 'has another vocabulary: its token 6 is "b", and the run\'s is "c"')
-
-        # The same letters, and another special token.
-        shutil.copytree(scene.folder / "caller", scene.folder / "marked")
-        file = scene.folder / "marked/tokenizer.json"
-        file.write_text(file.read_text().replace("<|b|>", "<|d|>"))
-        marked = Run(scene.folder, "run", "teacher.rlhf", "student=./marked", "--out", "refused-special")
-        marked.wait(1, 'its token 3 is "<|b|>", and the run\'s is "<|d|>"')
-    assert max(run.curve("turns")) > 1
-    return max(*run.curve("apart"), *run.curve("top_apart"), *map(abs, run.curve("mass")))
 
 
 BOTH = [grpo, adapters, tools, agent, stale, partial, resumed, truncated, padding, stops, context, refusals, restarted]

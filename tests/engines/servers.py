@@ -46,6 +46,9 @@ CPU_OPTIONS = {
     "sglang": "--device cpu --attention-backend torch_native --grammar-backend none --disable-overlap-schedule "
     "--max-total-tokens 16384 --skip-server-warmup --lora-backend torch_native --sleep-on-idle",
 }
+# A context that tiny episodes can outgrow, and the option that sets it.
+CONTEXT = 200
+CONTEXT_OPTION = {"vllm": f"--max-model-len {CONTEXT}", "sglang": f"--context-length {CONTEXT}"}
 
 
 def free_url():
