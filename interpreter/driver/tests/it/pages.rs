@@ -136,9 +136,13 @@ fn write_as_task(folder: &Folder, name: &str, example: &[Block]) -> String {
 #[test]
 fn diagnostic_pages_fail_beside_a_healthy_task_and_name_theirs() {
     let mut mismatches = vec![];
-    // The rows of all tasks fill a batch together, so D314 is about no single one.
-    for rule in RULES.iter().filter(|rule| rule.code.starts_with('D') && rule.code != "D314") {
-        let failing = blocks(rule.page, "Fails");
+    for rule in RULES.iter().filter(|rule| rule.code.starts_with('D')) {
+        let mut failing = blocks(rule.page, "Fails");
+        // The rows of all tasks fill a batch together, so one task has too few only if it has none.
+        if rule.code == "D314" {
+            failing[0].1.clear();
+            failing[1].1 = failing[1].1.replace("[B: 2]", "[B: 1]");
+        }
         let mut passing = blocks(rule.page, "Passes");
         if failing.is_empty() {
             continue;
