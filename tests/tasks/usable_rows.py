@@ -222,11 +222,29 @@ class Refusals(Program):
         )
         self.assertRegex(self.refusal("data.rlhf", "batch=4"), "D305.* row 3: an answer is blank")
 
-        # The blank text could have been the model's own.
-        Path("both.rlhf").write_text(
-            sampling.replace("reply)[W", "if len(roll, T) >= 0 then reply else roll.text)[W", 1)
-        )
-        self.assertIn("row 3: an answer is blank", succeed("run", "both.rlhf", "batch=4"))
+    def test_blank_answer_stops_the_run_only_in_a_row_that_takes_the_column(self) -> None:
+        write_replies("rows.jsonl", 4, {2: " "})
+        # `own` is a model's text, and is always blank.
+        lines = """
+          roll = generate(policy, text(id))[G: 2, T: ..2]
+          own = remove_prefix(roll.text, roll.text)
+          takes = len(roll, T) >= 0 and CHOICE
+          either = if takes then reply else own
+          gold ="""
+        texts = [
+            "if any(takes, G) then trim(reply) else pick(own, G, 0)",
+            "pick(either, G, 1)",
+            'join(either, G, "") + remove_prefix(pick(own, G, 0), reply)',
+        ]
+        for text, layout in zip(texts, ["d1", "d2", "d1"], strict=True):
+            program = PROGRAM.replace("  gold =", lines, 1).replace("reply)[W", f"{text})[W", 1)
+            with self.subTest(text):
+                Path("data.rlhf").write_text(program.replace("CHOICE", "id == 2"))
+                refusal = self.refusal("data.rlhf", "batch=4", f"--layout={layout}")
+                self.assertRegex(refusal, "D305.* row 3: an answer is blank")
+
+                Path("model.rlhf").write_text(program.replace("CHOICE", "id == 1"))
+                self.assertNotIn("an answer is blank", succeed("run", "model.rlhf", "batch=4", f"--layout={layout}"))
 
     def test_responses_that_repeat_their_prompt_are_found_late_in_a_file(self) -> None:
         rows = [{"prompt": f"Name pet {row}.", "completion": "A cat."} for row in range(1200)]

@@ -254,10 +254,14 @@ impl Frame {
 
     /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axes beside them.
     pub fn per_prompt(&self, graph: &Graph, e: ExprRef, rollout: RolloutId) -> Result<Value> {
+        self.over_prompts(graph, &tch::no_grad(|| expr::eval(graph, e, &self.env))?, rollout)
+    }
+
+    /// Broadcasts a value to the prompts of a rollout.
+    pub fn over_prompts(&self, graph: &Graph, value: &Value, rollout: RolloutId) -> Result<Value> {
         let declared = graph.rollout(rollout);
         let axes: Vec<_> = std::iter::once(declared.rows).chain(declared.over.iter().copied()).collect();
-        let value = tch::no_grad(|| expr::eval(graph, e, &self.env))?;
-        align(&value, &axes, &self.env.shapes)
+        align(value, &axes, &self.env.shapes)
     }
 }
 

@@ -80,12 +80,12 @@ impl<'s> RowScreen<'s> {
                 continue;
             }
 
-            let NodeKind::Answer { text, end, allows_blanks, .. } = node.kind else {
+            let NodeKind::Answer { text, end, .. } = node.kind else {
                 // A prompt that `where:` skips need not fit.
                 let samples_all = matches!(&node.kind, NodeKind::Generate { start, .. } if start.condition.is_none());
                 let mut conditions = node.kind.cases().iter().filter_map(|case| case.condition);
                 if scope != Scope::Step && samples_all && is_fixed(prompt) && conditions.all(is_fixed) {
-                    let checks = AnswerChecks { refuses_blanks: false, knows_prompts: true, end: None };
+                    let checks = AnswerChecks { knows_prompts: true, end: None };
                     calls.push((RolloutCall::of(setup, node).ok()?, checks));
                 }
                 continue;
@@ -94,12 +94,7 @@ impl<'s> RowScreen<'s> {
                 continue;
             }
 
-            let is_from_data = graph.unfolded(text).into_iter().any(|part| is_column(&graph.expr(part).op));
-            let checks = AnswerChecks {
-                refuses_blanks: is_from_data && !allows_blanks,
-                knows_prompts: is_fixed(prompt),
-                end: end.filter(|end| is_fixed(*end)),
-            };
+            let checks = AnswerChecks { knows_prompts: is_fixed(prompt), end: end.filter(|end| is_fixed(*end)) };
             calls.push((RolloutCall::of(setup, node).ok()?, checks));
         }
         (!calls.is_empty() && graph.pool(data).is_none()).then_some(RowScreen { setup, data, axis, calls })

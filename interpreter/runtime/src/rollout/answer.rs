@@ -3,13 +3,12 @@
 //! A response is a text, which gets the end token unless `end:` is false, or a list of messages that continue the
 //! prompt's chat. Of those, only the assistant's tokens are on the token axis, unless the program reads `.assistant`.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
 use rlhf_graph::diag::{Code, Diagnostic, Level};
-use rlhf_graph::{Elem, ExprRef, LongResponses, Member, Node, NodeKind, Op};
+use rlhf_graph::{ExprRef, LongResponses, Member, Node, NodeKind};
 use rlhf_image::tokens::{is_image, without_last_image};
 use rlhf_plan::partition::Slot;
 use rlhf_text::{
@@ -20,6 +19,7 @@ use tch::Tensor;
 use super::answered_episodes;
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall, in_row, refuse, row_number};
+use crate::expr::TextAuthors;
 use crate::fault::{Fault, Result};
 use crate::frame::{Frame, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
@@ -28,7 +28,6 @@ use crate::value::{Data, Value, gather_json};
 /// The checks that the rows of one `answer` call must pass.
 #[derive(Clone, Copy)]
 pub struct AnswerChecks {
-    pub refuses_blanks: bool,
     /// Whether the prompts follow from a row alone, so that lengths can be measured.
     pub knows_prompts: bool,
     /// The call's `end:`, if it follows from a row alone. Otherwise every response is judged with its end token.
@@ -157,7 +156,7 @@ pub fn unusable_answer(call: RolloutCall, checks: AnswerChecks, frame: &Frame) -
         let response = TextOrChatRef::from(&written[index]);
         let prompt = prompts.get(index);
         let tokenizer = call.setup.tokenizer(call.model);
-        if checks.refuses_blanks
+        if call.texts().checked_answers.as_ref().is_some_and(TextAuthors::is_data)
             && is_blank(tokenizer, prompt.map_or("".into(), Prompt::as_input), response, endings[index])
         {
             return Some(Unusable::Blank);
@@ -232,7 +231,7 @@ fn conversations(value: &Value, indices: &[usize]) -> Result<Vec<Conversation>> 
     Ok(indices.iter().map(plain).collect())
 }
 
-/// Tokenizes some prompts of a rollout with their responses, without truncation.
+/// Tokenizes some prompts of a rollout with their responses, without truncation. Collective over the section.
 fn tokenize(
     call: RolloutCall,
     prompts: &[Prompt],
@@ -243,9 +242,8 @@ fn tokenize(
 ) -> Result<Vec<EncodedExample>> {
     let tokenizer = call.setup.tokenizer(call.model);
     let rows = call.rows(frame)?;
-    let blank_level = level_of_blanks(call);
+    let is_required = required_answers(call, prompts.len(), frame)?;
     let is_episode = answered_episodes::source(call).is_some();
-    let is_from_rows = call.is_from_rows();
 
     let answer = |(&i, response): (&usize, &Conversation)| {
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
@@ -258,15 +256,13 @@ fn tokenize(
         let mut answer = tokenizer
             .encode_example_with(prompts[i].as_input(), TextOrChatRef::from(response), endings[i])
             .map_err(of_row)?;
-        if is_from_rows {
+        if call.texts().is_from_rows {
             let faults = tokenizer.row_faults(prompts[i].as_input(), Some(response.into()));
             let errors = answer.warnings.extract_if(.., |found| found.level == Level::Error);
             refuse(call.setup, call.node, faults.into_iter().chain(errors), row_number(&rows, i))?;
         }
-        match blank_level.filter(|_| is_blank(tokenizer, prompts[i].as_input(), response.into(), endings[i])) {
-            Some(Level::Error) => return Err(of_row(Box::new(blank_answer(Level::Error)))),
-            Some(level) => answer.warnings.push(blank_answer(level)),
-            None => {}
+        if is_required[i] && is_blank(tokenizer, prompts[i].as_input(), response.into(), endings[i]) {
+            return Err(of_row(Box::new(blank_answer())));
         }
         for warning in &mut answer.warnings {
             warning.message = format!("row {}: {}", row_number(&rows, i), warning.message);
@@ -276,40 +272,16 @@ fn tokenize(
     indices.iter().zip(responses).map(answer).collect()
 }
 
-/// The severity of a blank answer whose row could not be left out. It is an error if only the data can have written it, and a
-/// warning if a model or the program may have, since their texts must not stop a run. It is `None` if the answer has no text of
-/// the data, or the program allows blanks.
-fn level_of_blanks(call: RolloutCall) -> Option<Level> {
-    let NodeKind::Answer { text, allows_blanks: false, .. } = call.node.kind else { return None };
+/// For each of a call's `count` responses, whether it must not be blank. Collective over the section.
+fn required_answers(call: RolloutCall, count: usize, frame: &Frame) -> Result<Vec<bool>> {
+    let Some(authors) = &call.texts().checked_answers else { return Ok(vec![false; count]) };
     let graph = call.setup.graph;
-    let is_column = |value| {
-        let source = graph.node_of(value).map(|node| &graph.dag.node(node).kind);
-        matches!(source, Some(NodeKind::Load { data, .. }) if graph.pool(*data).is_none())
-    };
-
-    let mut reads_data = false;
-    let mut has_other_author = false;
-    let mut seen = BTreeSet::new();
-    let mut pending = vec![text];
-    while let Some(id) = pending.pop() {
-        let expr = graph.expr(id);
-        // Conditions and indices choose among the texts, and add nothing to them.
-        if matches!(expr.ty.elem, Elem::Bool | Elem::Int | Elem::Float) || !seen.insert(id) {
-            continue;
-        }
-        match (&expr.op, graph.definition(id)) {
-            (_, Some(definition)) => pending.push(definition),
-            (Op::Value(value), _) if is_column(*value) => reads_data = true,
-            (Op::Value(_) | Op::State(_), _) => has_other_author = true,
-            (Op::Text(constant), _) => has_other_author |= constant.is_empty(),
-            _ => pending.extend(&expr.args),
-        }
-    }
-    reads_data.then_some(if has_other_author { Level::Warning } else { Level::Error })
+    let is_from_data = tch::no_grad(|| authors.data_mask(graph, &frame.env))?;
+    Ok(frame.over_prompts(graph, &is_from_data, call.rollout)?.numbers()?.into_iter().map(|x| x > 0.0).collect())
 }
 
-/// D305 for a blank answer whose row could not be left out.
-fn blank_answer(level: Level) -> Diagnostic {
+/// D305 for a blank answer of the data whose row could not be left out.
+fn blank_answer() -> Diagnostic {
     let help = "it would teach the model to stop immediately: leave such rows out with a `where` on the `step` line";
-    Diagnostic { level, ..Diagnostic::bare(Code::NoSupervisedToken, "an answer is blank").help(help) }
+    Diagnostic { level: Level::Error, ..Diagnostic::bare(Code::NoSupervisedToken, "an answer is blank").help(help) }
 }

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId, Staleness};
-use rlhf_text::row::RowCompiler;
 use rlhf_text::{Conversation, TextOrChatRef, Unusable};
 
 use crate::fault::{Fault, Result};
 use crate::frame::{Frame, QueuedBatch};
-use crate::setup::Setup;
+use crate::setup::{CallTexts, Setup};
 use crate::value::{Data, Value};
 
 /// A prompt before tokenization.
@@ -137,11 +136,10 @@ impl<'a> RolloutCall<'a> {
     ) -> Result<Vec<Arc<[u32]>>> {
         let rows = self.rows(frame)?;
         let mut lengths = vec![];
-        let is_from_rows = self.is_from_rows();
         let encode = |i: usize| {
             let ids = self.setup.tokenizer(self.model).prompt(prompts[i].as_input());
             let ids = ids.map_err(|error| in_row(error, row_number(&rows, i)))?;
-            if is_from_rows {
+            if self.texts().is_from_rows {
                 let faults = self.setup.tokenizer(self.model).row_faults(prompts[i].as_input(), None);
                 refuse(self.setup, self.node, faults, row_number(&rows, i))?;
             }
@@ -169,12 +167,9 @@ impl<'a> RolloutCall<'a> {
         Ok(is_too_long.then_some(Unusable::OverContext))
     }
 
-    /// Whether a row's columns determine the prompt, and the response if the call is given one. Only such texts are refused for
-    /// their [faults](rlhf_text::Tokenizer::row_faults).
-    pub fn is_from_rows(self) -> bool {
-        let compiler = RowCompiler::new(self.setup.graph);
-        let response = if let NodeKind::Answer { text, .. } = self.node.kind { Some(text) } else { None };
-        response.into_iter().chain([self.prompt]).all(|text| compiler.compile(text).unknown().is_none())
+    /// The origin of the call's prompts and responses.
+    pub fn texts(self) -> &'a CallTexts {
+        &self.setup.call_texts[&self.rollout]
     }
 
     /// M150 if a response would be sampled after EOS. A prompt of one token is exempt, since BOS and EOS may have the

@@ -1,6 +1,7 @@
 //! The read-only facts of a run, which every call may consult: the job, this rank's instructions, datasets, tokenizers and
 //! model configurations. It also shows warnings, each once.
 
+mod call_texts;
 mod decoding;
 mod lora;
 mod score_rule;
@@ -32,6 +33,7 @@ use crate::data::Epochs;
 use crate::events;
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, Config, HeadKind};
+pub use call_texts::CallTexts;
 pub use score_rule::{ScorePosition, ScoreRule};
 
 /// Everything that is fixed before the first iteration. Only shared references to it exist.
@@ -80,6 +82,8 @@ pub struct Setup<'a> {
     /// The fingerprints of the checkpoints that have been read so far.
     fingerprints: RefCell<HashMap<ModelId, u32>>,
     score_rules: Vec<Option<ScoreRule>>,
+    /// The origin of the texts of each `generate` and `answer` call, by its rollout.
+    pub call_texts: HashMap<RolloutId, CallTexts>,
     /// Whether a model reads the tokens of another, for the pairs compared so far.
     shared_vocabularies: RefCell<HashMap<(ModelId, ModelId), bool>>,
     /// Keys of the warnings shown so far.
@@ -123,6 +127,7 @@ impl<'a> Setup<'a> {
             rounding_seed: job.seed,
             fingerprints: RefCell::default(),
             score_rules: score_rule::by_model(job, &configs)?,
+            call_texts: call_texts::by_rollout(graph),
             shared_vocabularies: RefCell::default(),
             configs,
             warned: RefCell::default(),
