@@ -12,7 +12,7 @@ use tch::Tensor;
 
 use super::early_rewards::EarlyCalls;
 use super::engines::{Engines, RemoteSampler};
-use super::episode::Environments;
+use super::episode::{Environments, open_roles};
 use super::holders;
 use super::open_responses::{OpenBatch, OpenBatches, OpenResponses};
 use super::prompts::RolloutCall;
@@ -259,6 +259,8 @@ impl<'a> Generator<'a> {
         iteration: usize,
     ) -> Result<Rollout> {
         let SamplingRound { id, call, .. } = round;
+        report_warnings(self.setup, call.node, &open_roles::review(&round, &*copies.model(id)?.groups.all)?);
+
         let has_prefix = call.node.kind.start().prefix.is_some();
         let rescores_all = call.node.kind.needs_rescoring();
         let is_read = self.setup.graph.reads(call.rollout, Member::Logp) || call.node.kind.top_logprobs() > 0;

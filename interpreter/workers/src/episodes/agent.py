@@ -58,17 +58,17 @@ class AgentAdapter(Adapter):
             self.episode.deliveries.start_waiting()
             return reply
 
-        if rejection := self.episode.server.last_rejection:
-            reply["rejection"] = f"its last request was refused: {rejection}"
+        if rejection := self.episode.server.standing.latest():
+            reply["rejection"] = rejection
             if "error" in reply:
-                reply["error"]["what"] += f"; {reply['rejection']}"
+                reply["error"]["what"] += f"; {rejection}"
         return reply | {"warnings": self.episode.warnings()}
 
     def start_episode(self, request: Reset) -> "AgentEpisode":
         self.close()
         received_signals.clear()
 
-        server = ChatServer()
+        server = ChatServer(self.target["roles"])
         variables = client_variables(server.url, server.key, self.target["secrets"])
         variables["RLHF_SEED"] = str(request["seed"])
         sockets = [self.channel, server.socket]
@@ -141,14 +141,14 @@ class AgentEpisode:
             self.thoughts.append(thought_hashes(messages))
             self.roles.append(exchange.chat["role"])
             self.refusals.clear()
-            self.server.last_rejection = ""
+            self.server.standing.recover(exchange.chat["role"])
             self.counts = 0
             self.deliveries.send(exchange, completion)
         self.pending = None
 
     def refuse(self, exchange: Exchange, error: ApiError) -> None:
         self.refusals.append(error)
-        self.server.record(error, exchange.api)
+        self.server.record(error, exchange.api, exchange.role())
         if exchange.client_state() == "open":
             exchange.refuse(error)
             exchange.close()

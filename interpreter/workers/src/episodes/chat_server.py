@@ -10,6 +10,7 @@ import secrets
 import socket
 import struct
 import time
+from collections.abc import Sequence
 from typing import Literal
 from urllib.parse import unquote
 
@@ -19,6 +20,7 @@ from .episode_keys import mask_keys, new_key
 from .http_listener import STALL_SECONDS, HttpListener, HttpRequest, response_head
 from .messages_api import THREAD_UNSUPPORTED, MessagesApi, TokenCountApi
 from .protocol import ChatRequest
+from .request_fields import MAX_NAME
 from .responses_api import ResponsesApi
 
 # The longest time that one call of `receive` takes while data keeps coming.
@@ -30,7 +32,7 @@ LIMITS = ("episode_limit", "context_length_exceeded")
 class ChatServer:
     """A port and its key."""
 
-    def __init__(self) -> None:
+    def __init__(self, trained_roles: Sequence[str] = ()) -> None:
         self.listener = HttpListener(self.check_key, self.error_body)
         self.socket = self.listener.socket
         self.url = "http://{}:{}/v1".format(*self.socket.getsockname())
@@ -43,8 +45,7 @@ class ChatServer:
         }
         # By error code, the reason for which the first malformed or unsupported request was refused.
         self.rejections: dict[str | None, str] = {}
-        # The reason for which the latest request for a turn was refused, unless that is a limit.
-        self.last_rejection = ""
+        self.standing = StandingRefusals(trained_roles)
 
     def close(self) -> None:
         self.listener.close()
@@ -74,7 +75,7 @@ class ChatServer:
                 return exchange
             exchange.respond(200, json.dumps(self.describe_models(request)))
         except ApiError as error:
-            exchange.respond(error.status, json.dumps(self.error_body(request, error)))
+            exchange.respond(error.status, json.dumps(self.error_body(request, error, exchange.role())))
         exchange.close()
         return None
 
@@ -99,18 +100,56 @@ class ChatServer:
             message = f"Incorrect API key: each episode has its own, in {self.api_of(request).key_variable}."
             raise ApiError(message, code="invalid_api_key", status=401)
 
-    def error_body(self, request: HttpRequest, error: ApiError) -> Json:
+    def error_body(self, request: HttpRequest, error: ApiError, role: str | None = None) -> Json:
         """Also records the error. A request without the key need not be the agent's."""
         if request.method == "POST":
-            self.record(error, self.apis.get("/".join(request.path)) if request.is_admitted else None)
+            self.record(error, self.apis.get("/".join(request.path)) if request.is_admitted else None, role)
         return self.api_of(request).error_body(error)
 
-    def record(self, error: ApiError, api: Api | None) -> None:
+    def record(self, error: ApiError, api: Api | None, role: str | None) -> None:
         """Notes an error, since the agent may hide it. `api` is None unless the agent has called an endpoint that exists."""
         if error.code not in (*LIMITS, THREAD_UNSUPPORTED):
             self.rejections.setdefault(error.code, error.message)
-        if api and not isinstance(api, TokenCountApi):
-            self.last_rejection = "" if error.code in LIMITS else error.message
+        if not api or isinstance(api, TokenCountApi):
+            return
+        if role is not None and error.code in LIMITS:
+            self.standing.recover(role)
+        else:
+            self.standing.add(role, error.message)
+
+
+class StandingRefusals:
+    """The refused requests for a turn from which the agent has not recovered.
+
+    It recovers by a valid request for the same role. After the refusal of a side call, one for a trained role does too.
+    """
+
+    def __init__(self, trained_roles: Sequence[str]) -> None:
+        self.listed_roles = set(trained_roles)
+        self.requested_roles: set[str] = set()
+        # The reason by role, the latest last. The role is None if the request was too malformed to have one.
+        self.reasons: dict[str | None, str] = {}
+
+    def add(self, role: str | None, reason: str) -> None:
+        if role is not None:
+            self.requested_roles.add(role)
+        self.reasons.pop(role, None)
+        self.reasons[role] = reason
+
+    def recover(self, role: str) -> None:
+        """Notes a request that has got its turn, or has only met a limit."""
+        self.requested_roles.add(role)
+        self.reasons.pop(role, None)
+        trained = self.listed_roles or (self.requested_roles & {"policy"}) or self.requested_roles
+        if role in trained:
+            self.reasons = {other: reason for other, reason in self.reasons.items() if other in trained}
+
+    def latest(self) -> str | None:
+        """A description of the latest one."""
+        for role, reason in reversed(self.reasons.items()):
+            for_role = f" for the model {json.dumps(role)}" if role and len(self.requested_roles) > 1 else ""
+            return f"its last request{for_role} was refused: {reason}"
+        return None
 
 
 class Exchange:
@@ -137,6 +176,13 @@ class Exchange:
             raise ApiError(f"The body is not valid JSON: {error}.") from None
         self.body = self.api.chat_body(self.original_body)
         self.chat = self.api.chat_request(self.original_body, self.body)
+
+    def role(self) -> str | None:
+        """The model that the request names, if that much of it can be read."""
+        for body in (self.body, self.original_body):
+            if isinstance(body, dict) and isinstance(model := body.get("model"), str):
+                return model[:MAX_NAME]
+        return None
 
     def complete(self, completion: Json) -> None:
         response = self.api.response(self.original_body, completion)

@@ -64,10 +64,11 @@ def billing_lines() -> int:
 
 
 def hides_errors(api: str, asks: str) -> float:
-    """Sends a request for each word, and returns the same reward whatever the answers are."""
+    """Sends a request for each word, and returns the same reward whatever the answers are. `MODEL:WORD` names a model."""
     contents = {"text": "a", "image": PNG, "document": [{"type": "document"}], "forbidden": "forbidden"}
     for word in asks.split():
-        ask(api, [("user", contents[word])])
+        model, _, content = word.rpartition(":")
+        ask(api, [("user", contents[content])], model or "policy")
     return 0.25
 
 

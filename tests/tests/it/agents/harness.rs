@@ -27,6 +27,10 @@ fn run(agent: &str, asks: &[&str]) -> (Scene, Ran) {
 }
 
 fn run_program(program: &str, agent: &str, asks: &[&str]) -> (Scene, Ran) {
+    run_in_layout(program, agent, asks, "d1")
+}
+
+fn run_in_layout(program: &str, agent: &str, asks: &[&str], layout: &str) -> (Scene, Ran) {
     let rows =
         Vec::from_iter(asks.iter().flat_map(|asks| APIS.map(|api| json!({ "api": api, "asks": asks }).to_string())));
     let template = "{% for m in messages %}{{ raise_exception('Not this word.') if m.content == 'forbidden' }}\
@@ -38,7 +42,7 @@ fn run_program(program: &str, agent: &str, asks: &[&str]) -> (Scene, Ran) {
         ("app.py", APP),
         ("harness.py", HARNESS),
     ]);
-    let ran = scene.rlhf(&["run", "p.rlhf", "--threads", "1", "--out", "out"]);
+    let ran = scene.rlhf(&["run", "p.rlhf", "--threads", "1", "--out", "out", "--layout", layout]);
     (scene, ran)
 }
 
@@ -102,6 +106,21 @@ fn refused_request_fails_only_the_episode_that_it_ends() {
 }
 
 #[test]
+fn refused_request_stands_after_a_side_request() {
+    // The first four episodes end without the turn that they were refused. The others recover, or lose only a side call.
+    let failing = [
+        "text forbidden small:text",
+        "text document small:text",
+        "forbidden small:text",
+        "text forbidden small:text small:text",
+    ];
+    let recovering = ["forbidden small:text text", "small:forbidden text"];
+    let (scene, ran) = run(r#""harness.py:hides_errors""#, &[&failing[..], &recovering].concat());
+    assert_says(&ran, 0, r#"its last request for the model "policy" was refused"#);
+    assert_eq!(curve(&scene, "failed"), [12.0]);
+}
+
+#[test]
 fn refused_request_is_reported_although_the_agent_recovers() {
     let (scene, ran) = run(r#"command: "python3 harness.py""#, &["image text"]);
     assert_says(&ran, 0, "sent a request that was refused as `invalid_prompt`");
@@ -137,6 +156,18 @@ fn several_models_without_policy_stop_the_run_before_it_trains() {
         assert_says(&ran, 1, &format!("add `roles: {roles}` to its options"));
         assert!(!has_trained(&scene));
     }
+}
+
+#[test]
+fn several_models_are_judged_over_all_replicas() {
+    // Each replica gets episodes of one kind.
+    let program = PROGRAM.replace("[B: ROWS]", "[B: 2] where api == \"messages\"");
+    let (scene, ran) = run_in_layout(&program, r#""harness.py:models""#, &["small", "small policy"], "d2");
+    assert_says(&ran, 1, r#"add `roles: ["policy", "small"]` to its options"#);
+    assert!(!has_trained(&scene));
+
+    let (_, ran) = run_in_layout(&program, r#""harness.py:models""#, &["small", "large"], "d2");
+    assert_says(&ran, 0, r#"is trained on "large" in some episodes and on "small" in others"#);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Multi-turn rollouts: the environments of a run, and the episodes that a call runs in them.
 
 pub(super) mod metrics;
+pub(super) mod open_roles;
 mod players;
 mod replica;
 mod runner;
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
 
-use rlhf_graph::{Member, NodeKind, Reward, RewardId, Scope, With};
+use rlhf_graph::{NodeKind, Reward, RewardId, Scope, With};
 use rlhf_kernels::philox;
 use rlhf_plan::equal_rewards::first_equals;
 use rlhf_plan::job::Job;
@@ -124,7 +125,7 @@ impl Environments {
                 roles: &with.roles,
                 model,
                 has_waiting: own().any(|(call, response)| !response.is_sampled && !response.is_due(call, model)),
-                reads_roles: !with.roles.is_empty() || setup.graph.reads(call.rollout, Member::Role),
+                leaves_roles_open: open_roles::leaves_roles_open(call, with),
                 has_engine: matches!(call.node.kind, NodeKind::Generate { engine: Some(_), .. }),
                 tokenizer: setup.tokenizer(call.model),
                 is_scored: setup.graph.reads_reward(with.env),

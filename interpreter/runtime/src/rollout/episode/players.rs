@@ -18,7 +18,7 @@ pub struct Player<'a> {
     pub runner: EpisodeRunner<'a>,
     /// The index in the pass of each of its episodes.
     pub responses: Vec<usize>,
-    /// Its `workers:`.
+    /// The environment's `workers:` limit.
     pub max_episodes: Option<usize>,
 }
 

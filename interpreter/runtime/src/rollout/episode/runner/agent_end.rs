@@ -3,18 +3,13 @@
 //! The *role* of a turn is the model name in the agent's request. A *side role* is answered but not trained: its turns
 //! are later removed from the rollout.
 
-use std::collections::BTreeSet;
-
-use rlhf_graph::RewardId;
-use rlhf_graph::diag::{Code, Diagnostic};
+use rlhf_graph::diag::Code;
 use rlhf_workers::episodes::{EpisodeFailure, StepResult};
 
 use super::EpisodeRunner;
-use crate::fault::{Fault, Result};
-use crate::frame::{Episode, EpisodeEnd};
-
-/// The model that the agent's server lists.
-const POLICY: &str = "policy";
+use crate::fault::Result;
+use crate::frame::EpisodeEnd;
+use crate::rollout::episode::open_roles::{POLICY, ambiguous_roles};
 
 impl EpisodeRunner<'_> {
     /// Ends an agent's episode: marks its side roles, records why it ended, and assigns its rewards. The episode's
@@ -24,10 +19,10 @@ impl EpisodeRunner<'_> {
     /// that of the model's work so far. R413 if it is unknown which roles have earned the reward.
     pub(super) fn end_agent(&mut self, index: usize, outcome: StepResult) -> Result<()> {
         let has_one_reward = outcome.role_rewards.is_empty();
-        if has_one_reward && self.config.is_scored && !outcome.truncated && self.leaves_roles_open() {
+        if has_one_reward && self.config.is_scored && !outcome.truncated && self.config.leaves_roles_open {
             let roles = self.env.requested_roles(self.id(index));
             if roles.len() > 1 && !roles.contains(POLICY) {
-                return Err(self.ambiguous_roles(roles));
+                return Err(ambiguous_roles(&self.env.declared, roles));
             }
         }
         if has_one_reward || !self.env.declared.options.roles.is_empty() {
@@ -75,7 +70,7 @@ impl EpisodeRunner<'_> {
     ///
     /// An agent that never asks for "policy" has none. It has one role, or its roles share no reward.
     pub(super) fn mark_side_roles(&mut self, index: usize) {
-        let has_policy = self.leaves_roles_open() && self.env.requested_roles(self.id(index)).contains(POLICY);
+        let has_policy = self.config.leaves_roles_open && self.env.requested_roles(self.id(index)).contains(POLICY);
         let listed = &self.env.declared.options.roles;
         let is_side = |role: &&str| match &listed[..] {
             [] => has_policy && *role != POLICY,
@@ -91,31 +86,5 @@ impl EpisodeRunner<'_> {
             self.warn_once(Code::SideCall, &predicate, &help);
         }
         self.episodes[index].side_roles.extend(side);
-    }
-
-    /// R413 if an episode without a turn of "policy" would train a role that is a side role in another episode.
-    pub(super) fn check_side_roles(&self, env: RewardId) -> Result<()> {
-        let side = BTreeSet::from_iter(self.due(env).flat_map(|episode| &episode.side_roles).map(String::as_str));
-        let others = self.due(env).filter(|episode| !episode.has_failed && episode.roles().all(|role| role != POLICY));
-        match others.flat_map(Episode::roles).find(|role| side.contains(role)) {
-            Some(role) if self.leaves_roles_open() => Err(self.ambiguous_roles([POLICY, role].into())),
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether the program neither lists the roles that are trained, nor tells them apart.
-    pub(super) fn leaves_roles_open(&self) -> bool {
-        self.env.declared.options.roles.is_empty() && !self.config.reads_roles
-    }
-
-    fn ambiguous_roles(&self, roles: BTreeSet<&str>) -> Fault {
-        let declared = &self.env.declared;
-        let roles = Vec::from_iter(roles);
-        let message =
-            format!("`{}` asks for the models {roles:?}, and the program does not say which to train", declared.name);
-        let help = format!(
-            "add `roles: {roles:?}` to its options, without the models that only write a title, judge or play the user"
-        );
-        Box::new(Diagnostic::error(Code::SideCall, declared.span, message).help(help)).into()
     }
 }

@@ -92,7 +92,8 @@ pub struct EpisodeConfig<'a> {
     pub tokenizer: &'a Tokenizer,
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
-    pub reads_roles: bool,
+    /// Whether the program neither lists an agent's trained roles nor tells them apart.
+    pub leaves_roles_open: bool,
     /// Whether an inference server samples, which cannot be sent images.
     pub has_engine: bool,
     /// The model of each role, if the call names them, and the one that samples now. A request to another pauses its episode.
@@ -291,7 +292,6 @@ impl<'a> EpisodeRunner<'a> {
         // Each task is judged by itself, so that the others do not hide its failures.
         let mut warnings = vec![];
         for env in BTreeSet::from_iter(self.config.starts.iter().map(|start| start.env)) {
-            self.check_side_roles(env)?;
             let failures =
                 Vec::from_iter(self.due_indices(env).filter_map(|index| self.progress[index].failure.clone()));
             let failure_warning = self.env.check_failures(env, &failures, self.due(env).count())?;

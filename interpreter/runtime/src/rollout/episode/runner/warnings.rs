@@ -31,20 +31,6 @@ impl EpisodeRunner<'_> {
             warnings.push(Fault::code(Code::ContextOverflow, message).help(help));
         }
 
-        let mut trained_roles =
-            self.due(env).filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
-        if self.leaves_roles_open()
-            && let Some(first) = trained_roles.next()
-            && let Some(other) = trained_roles.find(|role| *role != first)
-        {
-            let message = format!(
-                "`{name}` is trained on {:?} in some episodes and on {:?} in others",
-                first.min(other),
-                first.max(other)
-            );
-            warnings.push(Fault::code(Code::SideCall, message).help("name the models that are trained with `roles:`"));
-        }
-
         if is_agent && all_due(|episode| episode.rewards.is_empty()) {
             let help = "its client must use `OPENAI_BASE_URL` and no cache, and `tokens:` must exceed its first prompt";
             warnings.push(
