@@ -151,6 +151,13 @@ impl ProgressGuard {
     }
 
     fn record(&mut self, report: &Report) {
+        // Earlier versions logged one spread of rewards for all tasks. No later report continues that history, so a stall at its
+        // end would stand for ever.
+        let has_task_spreads = report.rewards.keys().any(|call| self.run.is_task_metric(call));
+        if has_task_spreads && self.tasks.iter().all(|task| task.ties.has_rewards() == task.name.is_none()) {
+            self.tasks.iter_mut().for_each(|task| task.ties = TieHistory::default());
+        }
+
         self.tasks.iter_mut().for_each(|task| task.ties.record(report, &self.run.facts, task.name.as_deref()));
         if self.run.steps.len() == FIRST_ITERATIONS + LAST_ITERATIONS {
             self.run.steps.remove(FIRST_ITERATIONS);
@@ -224,7 +231,7 @@ impl Run {
         standing
     }
 
-    /// Those warnings as lines of a summary.
+    /// The standing warnings as lines of a summary.
     pub fn warning_lines(&self) -> Vec<String> {
         let standing = self.standing_warnings();
         let lines_of = |code: &str| {

@@ -2,8 +2,9 @@
 
 use rlhf_formats::eval_row::EvalRow;
 use rlhf_formats::reward_spread::RewardSpread;
+use rlhf_graph::MetricFacts;
 use rlhf_plan::job::Report;
-use rlhf_reports::{Change, Concern, HeldOut, History, Run, RunDiagnostic, Stall, Teaching, TieLevel};
+use rlhf_reports::{Change, Concern, HeldOut, History, ProgressGuard, Run, RunDiagnostic, Stall, Teaching, TieLevel};
 
 use crate::coverage::Random;
 use crate::mixed_guards::MixedGuards;
@@ -109,6 +110,21 @@ fn stall_is_judged_without_the_iterations_before_a_change() {
     let warning: RunDiagnostic = serde_json::from_value(warning).expect("it is a diagnostic");
 
     assert!(Run { steps: steps.collect(), history, ..Run::default() }.has_passed(&warning));
+}
+
+#[test]
+fn guard_forgets_the_stall_of_a_mixture_that_logged_one_spread_for_all_tasks() {
+    let facts = MetricFacts { tasks: vec!["sums".into(), "guess".into()], ..MetricFacts::default() };
+    let steps = Vec::from_iter((1..=10).map(|at| iteration(at, &[0.0; 32], 8)));
+    let mut guard = ProgressGuard::new(Teaching::RewardsOnly, 60, &Run { facts, steps, ..Run::default() });
+
+    // Only `guess` is still stalled after the upgrade.
+    let varied = Vec::from_iter((0..32).map(|response| f64::from(response % 2)));
+    let spreads = [("sums.roll", &varied[..]), ("guess.roll", &[0.0; 32])];
+    let spreads = spreads.map(|(call, rewards)| (call.to_string(), RewardSpread::of(rewards, 8).unwrap()));
+    let later = (11..=20).map(|at| Report { rewards: spreads.clone().into(), ..iteration(at, &varied, 8) });
+    let tasks = Vec::from_iter(later.flat_map(|report| guard.after_iteration(&report)).map(|found| found.task));
+    assert_eq!(tasks, [Some("guess".to_string())]);
 }
 
 #[test]
