@@ -18,6 +18,7 @@ use super::verdict;
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::reward::cache::{ReplyCache, key};
+use crate::reward::call_limit::CallLimit;
 use crate::reward::results::CallResults;
 use crate::reward::{http, outcome};
 use crate::service::Service;
@@ -57,6 +58,7 @@ impl JudgeClient {
         &self,
         cache: &ReplyCache,
         reward: &Reward,
+        limit: &CallLimit,
         calls: &[Vec<Json>],
     ) -> rlhf_base::Result<CallResults> {
         let bodies: Vec<Json> = calls.iter().map(|call| self.request(reward, call)).collect();
@@ -64,7 +66,7 @@ impl JudgeClient {
         let uncached: HashMap<&String, &Json> =
             keys.iter().zip(&bodies).filter(|(key, _)| cache.get(key).is_none()).collect();
 
-        let failures = self.ask_all(cache, reward, &Vec::from_iter(uncached));
+        let failures = self.ask_all(cache, reward, limit, &Vec::from_iter(uncached));
         if let Some((failure, help)) = failures.values().find_map(|failure| Some((failure, advice(failure)?))) {
             return Err(http::rejected(reward, &failure.what, help));
         }
@@ -92,7 +94,13 @@ impl JudgeClient {
     }
 
     /// Caches the replies and returns the errors of the other prompts. All threads stop at an outage or a fatal error.
-    fn ask_all(&self, cache: &ReplyCache, reward: &Reward, uncached: &[(&String, &Json)]) -> HashMap<String, Failure> {
+    fn ask_all(
+        &self,
+        cache: &ReplyCache,
+        reward: &Reward,
+        limit: &CallLimit,
+        uncached: &[(&String, &Json)],
+    ) -> HashMap<String, Failure> {
         let fatal_failure = OnceLock::<Failure>::new();
         let ask_one = |index: usize| {
             let (key, body) = uncached[index];
@@ -126,7 +134,7 @@ impl JudgeClient {
             }
             Some((key.clone(), failure))
         };
-        http::request_concurrently(reward, uncached.len(), ask_one).into_iter().flatten().collect()
+        http::request_concurrently(reward, limit, uncached.len(), ask_one).into_iter().flatten().collect()
     }
 
     /// Builds the body of a request. Each `{name}` in the judge's prompts is replaced by the call's argument of that

@@ -6,7 +6,7 @@ use crate::lock;
 
 /// A counting semaphore.
 #[derive(Default)]
-pub(super) struct CallLimit {
+pub(crate) struct CallLimit {
     running: Mutex<usize>,
     ended: Condvar,
 }
@@ -27,9 +27,23 @@ impl CallLimit {
     }
 }
 
+impl RunningCalls<'_> {
+    /// The calls that may run at a time.
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Gives back the part of the limit that the batch no longer needs for its `unanswered` calls.
+    pub(super) fn shrink_to(&mut self, unanswered: usize) {
+        let ended = self.count.saturating_sub(unanswered);
+        self.count -= ended;
+        *lock(&self.limit.running) -= ended;
+        self.limit.ended.notify_all();
+    }
+}
+
 impl Drop for RunningCalls<'_> {
     fn drop(&mut self) {
-        *lock(&self.limit.running) -= self.count;
-        self.limit.ended.notify_all();
+        self.shrink_to(0);
     }
 }

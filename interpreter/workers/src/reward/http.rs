@@ -9,6 +9,7 @@ use rlhf_graph::diag::{Code, Diagnostic};
 use serde_json::{Value as Json, json};
 
 use super::cache::{ReplyCache, key};
+use super::call_limit::CallLimit;
 use super::results::CallResults;
 use super::{RunContext, object, outcome};
 use crate::cause::Cause;
@@ -27,16 +28,22 @@ pub(crate) fn concurrent_requests(reward: &Reward) -> usize {
     reward.workers.unwrap_or(DEFAULT_WORKERS)
 }
 
-/// Makes a `request` for each index below `count`, [`concurrent_requests`] at a time. The results have no order.
+/// Makes a `request` for each index below `count`, [`concurrent_requests`] at a time among all who share the `limit`. The results
+/// have no order.
 pub(crate) fn request_concurrently<T: Send>(
     reward: &Reward,
+    limit: &CallLimit,
     count: usize,
     request: impl Fn(usize) -> T + Sync,
 ) -> Vec<T> {
     let next = AtomicUsize::new(0);
+    let request_within_limit = |index: usize| {
+        let _running = limit.admit(1, concurrent_requests(reward));
+        request(index)
+    };
     let work = || {
         let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        Vec::from_iter(indices.take_while(|index| *index < count).map(&request))
+        Vec::from_iter(indices.take_while(|index| *index < count).map(&request_within_limit))
     };
     std::thread::scope(|scope| {
         let threads = Vec::from_iter((0..concurrent_requests(reward).min(count)).map(|_| scope.spawn(work)));
@@ -72,12 +79,15 @@ pub(crate) fn score(
     service: &Service,
     cache: &ReplyCache,
     reward: &Reward,
+    limit: &CallLimit,
     calls: &[Vec<Json>],
     context: &RunContext,
 ) -> Vec<CallResults> {
     let iteration = context.trainer_state.global_step;
     if !reward.options.is_per_response {
-        return vec![score_together(service, cache, reward, calls, json!(iteration))];
+        return request_concurrently(reward, limit, 1, |_| {
+            score_together(service, cache, reward, calls, json!(iteration))
+        });
     }
 
     // The first failure of the service as a whole stands for the calls that are not made after it.
@@ -94,7 +104,7 @@ pub(crate) fn score(
         answer.at = at;
         answer
     };
-    request_concurrently(reward, calls.len(), score_one)
+    request_concurrently(reward, limit, calls.len(), score_one)
 }
 
 /// Makes one request. `occasion` tells it from equal ones in the cache.

@@ -7,7 +7,7 @@
 //! program's other rewards.
 
 pub(crate) mod cache;
-mod call_limit;
+pub(crate) mod call_limit;
 mod columns;
 mod command;
 mod full_gpu;

@@ -10,6 +10,7 @@ use rlhf_base::{Result, failure};
 use rlhf_graph::Reward;
 use serde_json::Value as Json;
 
+use super::call_limit::{CallLimit, RunningCalls};
 use super::columns::ColumnArguments;
 use super::results::{CallResult, CallResults};
 use super::run_context::{ContextField, ResponseTexts, RunContext};
@@ -138,13 +139,23 @@ impl Workers {
     }
 
     /// Scores the calls across the workers. A worker whose call times out is killed and replaced.
-    pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>], context: &RunContext) -> Result<Vec<CallResults>> {
+    ///
+    /// Only an async function needs the `shared` limit. For others, the number of processes is the limit.
+    pub(super) fn score(
+        &self,
+        reward: &Reward,
+        shared: &CallLimit,
+        calls: &[Vec<Json>],
+        context: &RunContext,
+    ) -> Result<Vec<CallResults>> {
         if calls.is_empty() {
             return Ok(vec![]);
         }
         let context = &*self.with_texts(calls, context);
         if self.style != CallStyle::Each {
-            return self.score_together(reward, calls, context);
+            let most = reward.workers.unwrap_or(DEFAULT_CONCURRENCY);
+            let running = self.is_async().then(|| shared.admit(calls.len(), most));
+            return self.score_together(reward, running, calls, context);
         }
 
         let queue = WorkQueue {
@@ -192,7 +203,13 @@ impl Workers {
     }
 
     /// Sends all calls in one request.
-    fn score_together(&self, reward: &Reward, calls: &[Vec<Json>], context: &RunContext) -> Result<Vec<CallResults>> {
+    fn score_together(
+        &self,
+        reward: &Reward,
+        running: Option<RunningCalls>,
+        calls: &[Vec<Json>],
+        context: &RunContext,
+    ) -> Result<Vec<CallResults>> {
         let mut slot = lock(&self.slots[0]);
         let mut worker = match slot.take() {
             Some(worker) => worker,
@@ -200,7 +217,7 @@ impl Workers {
         };
 
         let context = &context.select(&Vec::from_iter(0..calls.len()));
-        let answers = worker.ask(calls, context, limit(reward), reward.workers)?;
+        let answers = worker.ask(calls, context, limit(reward), running)?;
         if worker.alive() {
             *slot = Some(worker);
         }

@@ -289,20 +289,15 @@ impl RewardWorkers {
         let reward = &self.reward;
         let calls = &*without_thoughts(reward, calls);
 
-        let _running = match &self.source {
-            // The number of processes is the limit.
-            Source::Python(workers) if !workers.is_async() => None,
-            Source::Python(workers) => reward.workers.or(workers.concurrency()).map(|most| (calls.len(), most)),
-            Source::Command(_) => Some((calls.len(), reward.workers.unwrap_or(1))),
-            Source::Http(_) if !self.calls_singly() => Some((1, http::concurrent_requests(reward))),
-            Source::Http(_) | Source::Grade(_) => Some((calls.len(), http::concurrent_requests(reward))),
-        }
-        .map(|(calls, most)| self.call_limit.admit(calls, most));
+        let limit = &*self.call_limit;
         Ok(match &self.source {
-            Source::Python(workers) => workers.score(reward, calls, context)?,
-            Source::Command(program) => program.score(reward, calls, context.seed),
-            Source::Http(service) => http::score(service, cache, reward, calls, context),
-            Source::Grade(grader) => vec![grader.score(cache, reward, calls)?],
+            Source::Python(workers) => workers.score(reward, limit, calls, context)?,
+            Source::Command(program) => {
+                let _running = limit.admit(calls.len(), reward.workers.unwrap_or(1));
+                program.score(reward, calls, context.seed)
+            }
+            Source::Http(service) => http::score(service, cache, reward, limit, calls, context),
+            Source::Grade(grader) => vec![grader.score(cache, reward, limit, calls)?],
         })
     }
 

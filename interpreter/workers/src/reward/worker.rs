@@ -9,6 +9,7 @@ use rlhf_graph::source::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
+use super::call_limit::RunningCalls;
 use super::columns::ColumnArguments;
 use super::results::CallResults;
 use super::{Python, RunContext, no_function};
@@ -192,12 +193,13 @@ impl Worker {
     }
 
     /// Runs the calls, each within `limit`. After a failure the process may be gone: check [`Worker::alive`].
-    pub(crate) fn ask(
+    /// `running` is the part of its limit that an async function has for these calls.
+    pub(super) fn ask(
         &mut self,
         calls: &[Vec<Json>],
         run: &RunContext,
         limit: Option<Duration>,
-        concurrency: Option<usize>,
+        mut running: Option<RunningCalls>,
     ) -> rlhf_base::Result<Vec<CallResults>> {
         self.request_id += 1;
         let request = WorkerRequest {
@@ -205,7 +207,7 @@ impl Worker {
             calls,
             run,
             limit: limit.map(|l| l.as_secs_f64()),
-            concurrency: concurrency.unwrap_or(DEFAULT_CONCURRENCY).max(1),
+            concurrency: running.as_ref().map_or(1, RunningCalls::count).max(1),
         };
         let reply_timeout = match self.style {
             CallStyle::Concurrent => limit.map(|l| l + GRACE),
@@ -232,6 +234,9 @@ impl Worker {
                     {
                         answered.fill(false);
                         answers.push(answer);
+                        running
+                            .iter_mut()
+                            .for_each(|running| running.shrink_to(calls.len().saturating_sub(answers.len())));
                     }
                 }
                 Err(lost) => failure = Some(lost),

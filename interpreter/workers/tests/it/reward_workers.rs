@@ -55,6 +55,32 @@ fn calls(args: &[&str]) -> Vec<Vec<Json>> {
 }
 
 #[test]
+fn async_batch_gives_back_its_limit_as_its_calls_end() {
+    // The first batch takes the whole limit, and its call `wait` ends only after the second batch has run.
+    let setup = Setup::new(
+        "import asyncio, pathlib\n\
+         async def score(x):\n\
+         \x20   here = pathlib.Path(__file__)\n\
+         \x20   here.with_name(x).touch()\n\
+         \x20   while x == 'wait' and not here.with_name('release').exists():\n\
+         \x20       await asyncio.sleep(0.01)\n\
+         \x20   return 1\n",
+    );
+    let first = setup.start_workers().unwrap();
+    let python = Python { executable: python(), log: None, start: IMPORT_TIMEOUT };
+    let second = first.for_equal(&setup.reward, setup.dir.path(), &python).unwrap();
+
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| first.score(&calls(&["wait", "quick"]), &RunContext::default(), &place));
+        while !setup.dir.path().join("wait").exists() && !waiting.is_finished() {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        second.score(&calls(&["release"]), &RunContext::default(), &place).unwrap();
+        assert_eq!(waiting.join().unwrap().unwrap().values, [1.0, 1.0]);
+    });
+}
+
+#[test]
 fn scores_keep_call_order_despite_use_of_stdin_and_stdout() {
     let setup = Setup::new(
         "import os, sys, helper\n\
