@@ -50,11 +50,14 @@ pub fn allowed_row_faults(graph: &Graph, sources: &Sources) -> Vec<(String, Span
     });
     let datasets = graph.data.iter().flat_map(|data| [(UnseenMedia, data.span), (EmptyPrompt, data.path_span)]);
 
-    // An older run continues with the roles that it began with.
-    let is_older = graph.data.iter().any(|data| data.options.predates_message_check);
-    let is_allowed = |(code, span): &(Code, Span)| is_older && *code == UnknownRole || allows(sources, *span, *code);
+    let is_allowed = |(code, span): &(Code, Span)| exempt_code(graph) == Some(*code) || allows(sources, *span, *code);
     let allowed = calls.chain(datasets).filter(is_allowed);
     allowed.map(|(code, span)| (code.into(), span)).collect()
+}
+
+/// The code that does not stop an older run, which continues with the roles that it began with.
+pub fn exempt_code(graph: &Graph) -> Option<Code> {
+    graph.data.iter().any(|data| data.options.predates_message_check).then_some(Code::UnknownRole)
 }
 
 /// Whether a comment allows `code` on any line of `span`.

@@ -54,7 +54,7 @@ use tokenizer_source::TokenizerSource;
 pub use tokenizer_source::read_template;
 use view::{RewardCall, View};
 
-pub use allow::{allowed_overlaps, allowed_row_faults, silence};
+pub use allow::{allowed_overlaps, allowed_row_faults, exempt_code, silence};
 pub use rlhf_data::Extent;
 
 type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;

@@ -340,6 +340,17 @@ impl Data {
     pub fn has_images(&self) -> bool {
         self.columns.iter().any(|column| column.elem.is_image())
     }
+
+    /// Whether two datasets are read from the same files.
+    pub fn has_same_source(&self, other: &Data) -> bool {
+        self.path == other.path && self.split == other.split && self.config == other.config
+    }
+
+    /// Whether two datasets have the same rows: they have one source, and are not the two sides of its held-out share.
+    pub fn has_same_rows(&self, other: &Data) -> bool {
+        let is_other_side = self.options.part.is_some_and(|part| other.options.part == Some(part.complement()));
+        self.has_same_source(other) && !is_other_side
+    }
 }
 
 /// The options of a dataset beside its source.

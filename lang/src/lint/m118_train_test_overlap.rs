@@ -22,12 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 
     let mut diagnostics = vec![];
     for (evaluated, node) in loads(|s| s != Scope::Step) {
-        let source = |d: &Data| (d.path.clone(), d.split.clone(), d.config.clone());
-        let has_same_rows = |(trained, _): &(&Data, _)| {
-            let is_held_out_part =
-                trained.options.part.is_some_and(|side| evaluated.options.part == Some(side.complement()));
-            source(evaluated) == source(trained) && !is_held_out_part
-        };
+        let has_same_rows = |(trained, _): &(&Data, _)| trained.has_same_rows(evaluated);
         let Some((trained, _)) = loads(|s| s == Scope::Step).find(has_same_rows) else { continue };
 
         let span = match graph.evals.iter().find(|e| e.span.lo <= node.span.lo && node.span.hi <= e.span.hi) {

@@ -21,7 +21,7 @@ use crate::view::{Call, TokenReader, View};
 pub struct ImageStats {
     /// The place of the first row with an image.
     first: Option<String>,
-    /// The same among the rows that each reader gets, by its index.
+    /// The place of the first row with an image among those that each reader gets, by the reader's index.
     first_read: BTreeMap<usize, String>,
     /// The first row whose images cannot be tokenized.
     refused: Option<Finding>,

@@ -276,9 +276,7 @@ fn is_compared(whole: &Graph, test: &LoadedData, train: &LoadedData) -> bool {
 
     // A held-out share of a file has none of its other prompts. If the whole file is on both sides, the compiler reports that,
     // but it does not see the files of a mixture.
-    let file = |data: &Data| (data.path.clone(), data.split.clone(), data.config.clone());
-    let is_share = test.data.options.part.is_some_and(|part| train.data.options.part == Some(part.complement()));
-    file(test.data) != file(train.data) || (!is_share && whole.mixture.is_some())
+    !test.data.has_same_source(train.data) || (test.data.has_same_rows(train.data) && whole.mixture.is_some())
 }
 
 /// The name of the task of a mixture that declares the dataset at an index.

@@ -389,12 +389,8 @@ fn check(
             |found: &Diagnostic| request.submitted.is_none() && found.has_code_in(&rlhf_data::RowReview::CODES);
         let findings = session.check(graph, folder, Extent::Head, &mut sources, &());
         // An adapter that lies beside a model's weights does not change which model a run has begun with.
-        // An older run also continues with the roles that it began with.
-        let is_older = graph.data.iter().any(|data| data.options.predates_message_check);
-        let is_settled = |found: &Diagnostic| {
-            earlier.is_some()
-                && (found.code == Code::UnusedCheckpointPart || is_older && found.code == Code::UnknownRole)
-        };
+        let settled = Vec::from_iter(rlhf_check::exempt_code(graph).into_iter().chain([Code::UnusedCheckpointPart]));
+        let is_settled = |found: &Diagnostic| earlier.is_some() && found.has_code_in(&settled);
         diagnostics.extend(findings.into_iter().filter(|found| !is_repeated(found) && !is_settled(found)));
 
         placement = match &earlier {

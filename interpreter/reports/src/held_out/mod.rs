@@ -41,7 +41,7 @@ pub struct HeldOut {
 /// The comparison of one task's evaluations.
 #[derive(Clone, Debug, Default)]
 pub struct TaskResult {
-    /// Its name in a mixture.
+    /// The task's name in a mixture.
     pub task: Option<String>,
     /// The gain of each metric that is a mean over rows, the main one first.
     pub gains: Vec<Gain>,
