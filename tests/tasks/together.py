@@ -1,7 +1,9 @@
 """The tasks of a mixture are sampled together, and share equal rewards and environments. `tasks.rs` starts these tests."""
 
+import json
 import os
 import signal
+import string
 import subprocess
 import threading
 import time
@@ -10,6 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import rlhf
+from compare import read_lines
 from mixtures import Tasks
 from row_identities import succeed
 from runs import command, weights, write_rows
@@ -40,6 +43,8 @@ class Barrier(Game):
 
 class Game0(Game): pass
 class Game1(Game): pass
+class Game2(Game): pass
+class Game3(Game): pass
 class Barrier0(Barrier): pass
 class Barrier1(Barrier): pass
 class Barrier2(Barrier): pass
@@ -56,6 +61,12 @@ class Alone(Game):
     def step(self, text):
         time.sleep(0.02)
         os.rmdir("taken")
+        return "", len(text), True
+
+
+class Slow(Game):
+    def step(self, text):
+        time.sleep(0.5)
         return "", len(text), True
 
 
@@ -155,6 +166,38 @@ class Sampling(Tasks):
             time.sleep(0.05)
         self.assertEqual(resumed[0], 0, resumed[1])
         self.assertTrue(weights(rlhf.load_run("killed")) == weights(rlhf.load_run("one")))
+
+
+class Reports(Tasks):
+    def test_each_task_has_its_own_share_of_truncated_responses(self) -> None:
+        # The first task never stops before its limit, and the second stops at its first letter.
+        bodies = [
+            "param limit: int = 3\nfn sampling() = { min_tokens: 3 }\n",
+            f"param limit: int = 30\nparam stop: text[] = {json.dumps(list(string.ascii_lowercase))}\n",
+        ]
+        scored = [body + "fn score(roll: rollout) = chars(roll.text)\n" for body in bodies]
+        succeed(*mixture(scored), "steps=1", "--no-save", "--out=run")
+        metrics = rlhf.load_run("run").metrics[0]
+        self.assertEqual([metrics[f"{task}roll.truncated"] for task in ["task0.", "task1.", ""]], [1, 0, 0.5])
+
+    def test_evaluations_that_are_sampled_together_share_their_time(self) -> None:
+        # Each task has half of the tokens, so it gets at least half of the environment's wait.
+        evaluation = EVALUATION.replace("prompt)", "prompt, min_tokens: 8)")
+        succeed(*mixture([game("Slow") + evaluation] * 2), "steps=1", "--no-save", "--out=run")
+        seconds = read_lines(Path("run/metrics.jsonl"))[0]["seconds"]
+        self.assertGreaterEqual(min(seconds["task0.best"], seconds["task1.best"]), 0.25, seconds)
+
+
+class StandInGpu(Tasks):
+    def test_four_environments_have_the_numbers_of_the_cpu(self) -> None:
+        bodies = [game(f"Game{task}", stop=f'["{"abcd"[task]}"]', limit=6 + task) for task in range(4)]
+        words = [*mixture([body + EVALUATION for body in bodies]), "steps=2", "--dtype=f32", "--no-save"]
+        succeed(*words, "--out=cpu", "--device=cpu")
+        succeed(*words, "--out=gpu", "--device=cuda")
+
+        self.assert_same_metrics("gpu", "cpu", tolerance=1e-3)
+        on_gpu, on_cpu = ([sample["response"] for sample in rlhf.load_run(run).samples] for run in ["gpu", "cpu"])
+        self.assertEqual(on_gpu, on_cpu)
 
 
 class Sharing(Tasks):

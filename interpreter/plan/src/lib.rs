@@ -11,6 +11,7 @@ pub mod flops;
 pub mod inheritance;
 mod iteration_overlap;
 pub mod job;
+pub mod joint_evaluations;
 pub mod kv_cache;
 pub mod layer_extras;
 pub mod layout;

@@ -288,6 +288,11 @@ impl NodeKind {
         }
     }
 
+    /// Whether the node only reads rows or evaluates an expression. It is quick, and needs no model or worker.
+    pub fn is_local(&self) -> bool {
+        matches!(self, NodeKind::Load { .. } | NodeKind::Map { .. } | NodeKind::Latest { .. })
+    }
+
     /// Whether the node writes a state or a pool, of which every section has a copy.
     pub fn carries(&self) -> bool {
         matches!(self, NodeKind::Next { .. } | NodeKind::Append(_))

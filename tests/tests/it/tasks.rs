@@ -16,11 +16,14 @@ fn assert_script_passes(script: &str, test: &str) {
 
 /// Runs a test in the Python that a variable names.
 fn assert_passes_in(python: &str, script: &str, test: &str) {
+    assert_command_passes(Command::new(variable(python)).args([script, test]));
+}
+
+fn assert_command_passes(command: &mut Command) {
     let scene = Scene::new();
     let path = std::env::join_paths(["tests/combinations", "setup/python"].map(|folder| root().join(folder)));
     assert_succeeds(
-        Command::new(variable(python))
-            .args([script, test])
+        command
             .env("PYTHONPATH", path.expect("paths"))
             .env("RLHF_PYTHON", variable("RLHF_TOOLS_PYTHON"))
             .env("RLHF_EXECUTABLE", executable("rlhf"))
@@ -62,6 +65,23 @@ fn mixtures_keep_the_parts_of_each_task_on_any_ranks() {
 #[test]
 fn mixtures_sample_all_tasks_together() {
     assert_script_passes("tests/tasks/together.py", "Sampling");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn mixtures_have_the_same_numbers_on_the_stand_in_gpu() {
+    assert_command_passes(
+        Command::new(variable("RLHF_TOOLS_PYTHON"))
+            .args(["tests/tasks/together.py", "StandInGpu"])
+            .env("RLHF_CUDA", rlhf_test_support::gpu::libraries())
+            .env("RLHF_GPU_COUNT", "1")
+            .env("RLHF_DOCTOR", "off"),
+    );
+}
+
+#[test]
+fn mixtures_log_the_truncation_and_the_time_of_each_task() {
+    assert_script_passes("tests/tasks/together.py", "Reports");
 }
 
 #[test]

@@ -148,6 +148,18 @@ impl Batch {
         Batch { prompts: self.prompts * staleness.slices() as f64, ..*self }
     }
 
+    /// The rows of two batches with one group size, as one batch with the longer responses.
+    pub fn joined(&self, other: &Batch) -> Batch {
+        let prompts = self.prompts + other.prompts;
+        let prompt_tokens = self.prompts * self.prompt + other.prompts * other.prompt;
+        Batch {
+            prompts,
+            prompt: prompt_tokens / prompts.max(1.0),
+            response: self.response.max(other.response),
+            ..*self
+        }
+    }
+
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
     pub fn decoded_at_once(&self, layout: &Layout, limits: &PassLimits) -> Batch {
         let max_responses = layout.decode.map_or(limits.decoding, |n| n as f64);

@@ -7,7 +7,7 @@ use rlhf_graph::{Graph, MetricFacts};
 use rlhf_plan::job::Report;
 
 use super::concern::{Concern, Stall, TieLevel};
-use crate::tasks::{owns, split};
+use crate::tasks::owns;
 
 /// Iterations after which rewards that have never differed, or a missing gradient, are no longer chance.
 const MIN_ITERATIONS: usize = 5;
@@ -91,9 +91,7 @@ impl TieHistory {
             self.opening = Some(merge(self.opening, spread));
         }
 
-        // The ranks log one share for all tasks of a call.
-        let shares =
-            rewards.filter_map(|(call, _)| *report.metrics.get(&format!("{}.truncated", split(facts, call).1))?);
+        let shares = rewards.filter_map(|(call, _)| *report.metrics.get(&format!("{call}.truncated"))?);
         self.recent.push_back(IterationRewards { spread, truncated: shares.fold(0.0, f64::max) });
         let has_enough = |recent: &VecDeque<IterationRewards>| {
             recent.iter().skip(1).fold(0, |sum: usize, kept| sum.saturating_add(kept.spread.responses)) >= MIN_RESPONSES

@@ -87,6 +87,8 @@ pub struct Frame {
     pub env: Env,
     /// The forward nodes whose outputs have placeholders, for responses that nothing reads.
     pub partial_calls: BTreeSet<NodeId>,
+    /// The local nodes of an evaluation that have run early, since an earlier evaluation has sampled its responses.
+    pub prepared: Vec<NodeId>,
     /// The states of the next iteration.
     pub next: HashMap<StateId, Value>,
     /// The batches of pools by their axis, and the rows that pools gain.

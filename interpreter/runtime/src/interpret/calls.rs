@@ -18,12 +18,15 @@ use crate::{counts, device, events, expr, rollout, train};
 impl Rank<'_> {
     /// Runs one node. Failures point at its statement.
     pub fn call(&mut self, id: NodeId, frame: &mut Frame) -> Result<()> {
+        if frame.prepared.contains(&id) {
+            return Ok(());
+        }
         let job = self.setup.job;
         let node = job.graph.dag.node(id);
         let start = Instant::now();
 
         // These nodes are too quick to be announced or timed.
-        let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. } | NodeKind::Latest { .. });
+        let is_local = node.kind.is_local();
         if !is_local {
             if progress::is_cancelled() {
                 return Err(Fault::cancelled());
@@ -50,7 +53,8 @@ impl Rank<'_> {
         // Weight sync to an engine is reported apart from the call's time.
         if !is_local {
             let sync_seconds = frame.weight_sync(&node.name).unwrap_or_default().seconds();
-            frame.seconds.insert(node.name.clone(), (start.elapsed().as_secs_f64() - sync_seconds).max(0.0));
+            let seconds = start.elapsed().as_secs_f64() + self.generator.take_shifted_seconds(id) - sync_seconds;
+            frame.seconds.insert(node.name.clone(), seconds.max(0.0));
         }
         Ok(())
     }
@@ -101,11 +105,7 @@ impl Rank<'_> {
                 frame.env.values.insert(*value, frame.read_ahead.get(value).cloned().unwrap_or(computed));
                 Ok(())
             }
-            NodeKind::Generate { .. } => {
-                let later =
-                    if self.generator.has_sampled(id) { vec![] } else { self.joint_evaluations(id, frame.iteration)? };
-                self.generator.generate(id, &later, &mut self.copies, self.comm.messages(), &self.rewards, frame)
-            }
+            NodeKind::Generate { .. } => self.generate(id, frame),
             NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
             NodeKind::Select { .. } => rollout::select(setup, node, &self.schedule.position().pools, frame),
             NodeKind::Latest { of, otherwise, value } => {

@@ -29,13 +29,13 @@ mod start;
 mod summary;
 mod transfer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use rlhf_base::fault_policy::FaultPolicy;
-use rlhf_graph::Scope;
+use rlhf_graph::{Scope, name_in_mixture};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::counts::OTHER;
 use rlhf_plan::job::{Event, Job, RankArgs, Report};
@@ -69,6 +69,8 @@ struct Rank<'a> {
     comm: Communicator,
     copies: WeightCopies<'a>,
     generator: Generator<'a>,
+    /// The frames of the evaluations that an earlier one has sampled, by their index.
+    early_frames: BTreeMap<usize, Frame>,
     served: ServedModels,
     rewards: Rewards<'a>,
     trainer: Trainer<'a>,
@@ -315,8 +317,7 @@ impl Rank<'_> {
             self.watchdog.stop().reaches(iteration + 1)?;
 
             let start = Instant::now();
-            let rows = self.setup.eval_rows(index);
-            let mut frame = self.schedule.frame(iteration, rows)?;
+            let mut frame = self.evaluation_frame(index, iteration)?;
             let scope = Scope::Eval(index as u32);
             self.run_list(&self.setup.program.evals[index], scope, &mut frame)?;
 
@@ -332,7 +333,12 @@ impl Rank<'_> {
 
             let eval_report = frame.report();
             report.metrics.extend(eval_report.metrics);
-            report.seconds.extend(eval_report.seconds);
+            // The evaluations of a mixture's tasks have calls of the same names.
+            let task = self.setup.graph.mixed_tasks().iter().find(|task| task.evals.contains(&index));
+            for (call, seconds) in eval_report.seconds {
+                let name = task.map_or(call.clone(), |task| name_in_mixture(&task.name, &call));
+                *report.seconds.entry(name).or_default() += seconds;
+            }
             report.total_seconds += start.elapsed().as_secs_f64();
             report.sampled_tokens += eval_report.sampled_tokens;
             report.engine_bytes += eval_report.engine_bytes;

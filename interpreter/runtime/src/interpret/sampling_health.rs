@@ -3,7 +3,7 @@
 //! The entropy is left out for greedy sampling, and if the log-probabilities would need a forward pass of their own.
 
 use rlhf_comm::Combine;
-use rlhf_graph::{NodeKind, Sampling, Scope};
+use rlhf_graph::{Node, NodeKind, RolloutId, Sampling, Scope, name_in_mixture};
 use tch::Tensor;
 
 use crate::fault::Result;
@@ -26,7 +26,8 @@ pub fn log(setup: &Setup, frame: &mut Frame) -> Result<()> {
             signs.push((name, mean_surprisal(rollout, &frame.env.shapes)));
         }
         let with_limits = rollout.infos.iter().zip(RolloutCall::of(setup, node)?.limits(frame)?);
-        signs.push(("truncated", share(with_limits.map(|(response, limit)| response.is_truncated(limit)))));
+        let is_truncated = Vec::from_iter(with_limits.map(|(response, limit)| response.is_truncated(limit)));
+        signs.push(("truncated", share(is_truncated.iter().copied())));
         if rollout.group > 1
             && let Some(rewards) = frame.rewards.get(id)
         {
@@ -35,8 +36,34 @@ pub fn log(setup: &Setup, frame: &mut Frame) -> Result<()> {
 
         let named = signs.into_iter().map(|(sign, x)| (format!("{}.{sign}", node.name), x.is_finite().then_some(x)));
         frame.late_metrics.extend(named);
+
+        let of_tasks = truncated_by_task(setup, frame, node, *id, &is_truncated)?;
+        frame.late_metrics.extend(of_tasks);
     }
     Ok(())
+}
+
+/// The metric `TASK.CALL.truncated` of each task of a mixture; none for a task without rows in this batch.
+fn truncated_by_task(
+    setup: &Setup,
+    frame: &Frame,
+    node: &Node,
+    rollout: RolloutId,
+    is_truncated: &[bool],
+) -> Result<Vec<(String, Option<f64>)>> {
+    let graph = setup.graph;
+    let axis = graph.rollout(rollout).rows;
+    let Some(table) = setup.table_along(Scope::Step, axis) else { return Ok(vec![]) };
+    let rows = frame.data_rows(graph, axis)?;
+    let per_row = (is_truncated.len() / rows.len().max(1)).max(1);
+
+    let metric = format!("{}.truncated", graph.written_name(&node.name));
+    let shares = graph.mixed_tasks().iter().zip(table.task_rows()).map(|(task, own_rows)| {
+        let own = rows.iter().zip(is_truncated.chunks(per_row)).filter(|(row, _)| own_rows.contains(*row));
+        let flags = Vec::from_iter(own.flat_map(|(_, flags)| flags.iter().copied()));
+        (name_in_mixture(&task.name, &metric), (!flags.is_empty()).then(|| share(flags.into_iter())))
+    });
+    Ok(shares.collect())
 }
 
 /// Whether tokens come from the model's whole distribution. Only then does their surprisal estimate its entropy.

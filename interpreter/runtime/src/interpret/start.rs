@@ -172,6 +172,7 @@ impl<'a> Rank<'a> {
             comm,
             copies,
             generator,
+            early_frames: Default::default(),
             served,
             trainer,
             gpu_usage,

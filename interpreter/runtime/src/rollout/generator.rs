@@ -45,6 +45,8 @@ pub(crate) struct Generator<'a> {
     open: BTreeMap<NodeId, OpenResponses>,
     /// The rollouts of calls that were sampled together with an earlier call, and have not run yet.
     sampled_early: BTreeMap<NodeId, Rollout>,
+    /// For each call of such a joint round, the seconds to add to its own time. They are negative for the call that sampled.
+    shifted_seconds: BTreeMap<NodeId, f64>,
 }
 
 impl<'a> Generator<'a> {
@@ -62,6 +64,7 @@ impl<'a> Generator<'a> {
             padding_ids: HashMap::new(),
             open: BTreeMap::new(),
             sampled_early: BTreeMap::new(),
+            shifted_seconds: BTreeMap::new(),
         }
     }
 
@@ -85,12 +88,17 @@ impl<'a> Generator<'a> {
         self.sampled_early.contains_key(&id)
     }
 
+    /// The correction to the time of a call that has just run. Calls that are sampled together share their time by their tokens.
+    pub fn take_shifted_seconds(&mut self, id: NodeId) -> f64 {
+        self.shifted_seconds.remove(&id).unwrap_or_default()
+    }
+
     /// Runs a [`SamplingRound`], and binds the responses to the frame's prompts. The `later` calls, which decode with the same
     /// weights, are sampled with it and only bind their responses when they run. Collective over the call's mesh.
     pub fn generate(
         &mut self,
         id: NodeId,
-        later: &[(NodeId, Frame)],
+        later: &[(NodeId, &Frame)],
         copies: &mut WeightCopies,
         messages: &mut Messages,
         rewards: &Rewards,
@@ -102,10 +110,11 @@ impl<'a> Generator<'a> {
             return holders::bind(call, rollout, frame);
         }
 
+        let start = Instant::now();
         let mut rounds = vec![self.prepare(id, call, frame)?];
         for (other, frame) in later {
             let node = self.setup.graph.dag.node(*other);
-            let call = RolloutCall::of(self.setup, node)?;
+            let call = RolloutCall::of(self.setup, node)?.within(self.engines.context(id));
             rounds.push(self.prepare(*other, call, frame).map_err(|fault| fault.at(node.span))?);
         }
         let mut passes: Vec<Pass> = vec![];
@@ -130,10 +139,10 @@ impl<'a> Generator<'a> {
                 rounds.iter_mut().for_each(|round| round.model = *model);
                 let mut sampled = self.sample(&rounds, copies, messages, &early_rewards, frame)?;
                 weight_syncs.extend(sampled.weight_sync.take());
-                // With an engine, only one rank has the responses. All ranks get their indices, since all take part in rescoring.
-                let position =
-                    |index: &usize| rounds[0].responses.get(*index).map_or(*index, |response| response.position);
-                inexact.extend(sampled.inexact.iter().map(position));
+                let in_pass =
+                    rounds.iter().flat_map(|round| round.responses.iter().map(|own| (round.id, own.position)));
+                let in_pass = Vec::from_iter(in_pass);
+                inexact.extend(sampled.inexact.iter().map(|index| in_pass.get(*index).copied()));
 
                 let mesh = &*copies.model(id)?.groups.all;
                 let mut is_repeated = false;
@@ -153,8 +162,19 @@ impl<'a> Generator<'a> {
         let rollout = self.finish(rounds.remove(0), &inexact, copies, frame.iteration)?;
         for round in rounds {
             let other = round.id;
-            let rollout = self.finish(round, &[], copies, frame.iteration)?;
+            let rollout = self.finish(round, &inexact, copies, frame.iteration)?;
             self.sampled_early.insert(other, rollout);
+        }
+
+        let sync_seconds: f64 = weight_syncs.iter().map(|cost| cost.seconds()).sum();
+        let seconds = (start.elapsed().as_secs_f64() - sync_seconds).max(0.0);
+        let later_tokens =
+            Vec::from_iter(later.iter().map(|(other, _)| (*other, sampled_tokens(&self.sampled_early[other]))));
+        let tokens = sampled_tokens(&rollout) + later_tokens.iter().map(|(_, tokens)| tokens).sum::<usize>();
+        for (other, own_tokens) in later_tokens {
+            let share = seconds * own_tokens as f64 / tokens.max(1) as f64;
+            self.shifted_seconds.insert(other, share);
+            *self.shifted_seconds.entry(id).or_default() -= share;
         }
 
         frame.streamed_rewards.extend(early_rewards.into_iter().map(|calls| (calls.node, calls.stream)));
@@ -251,10 +271,13 @@ impl<'a> Generator<'a> {
     }
 
     /// Rescores the sampled tokens where needed, and keeps the open responses. Returns the oldest batch, on its holders.
+    ///
+    /// `inexact` has the call and the position of each response that needs rescoring. With an engine only one rank has the
+    /// responses. The others have `None` for each, since they take part in rescoring.
     fn finish(
         &mut self,
         mut round: SamplingRound,
-        inexact: &[usize],
+        inexact: &[Option<(NodeId, usize)>],
         copies: &WeightCopies,
         iteration: usize,
     ) -> Result<Rollout> {
@@ -267,7 +290,9 @@ impl<'a> Generator<'a> {
         if (rescores_all || has_prefix || !inexact.is_empty() || call.node.kind.rescores_likeliest()) && is_read {
             for model in [call.model].into_iter().chain(call.node.kind.other_models()) {
                 round.model = model;
-                round.rescore(copies.sampler(id, model)?, |response| rescores_all || inexact.contains(&response))?;
+                round.rescore(copies.sampler(id, model)?, |response| {
+                    rescores_all || inexact.contains(&Some((id, response)))
+                })?;
             }
         }
 
@@ -311,6 +336,10 @@ fn routing_detail(call: RolloutCall, sampling: &rlhf_graph::Sampling) -> Option<
     }
     let is_trained = call.setup.graph.model(call.model).optim.is_some() && call.node.kind.other_models().is_empty();
     (is_trained && call.node.scope == Scope::Step).then_some(RoutingDetail::Checksum)
+}
+
+fn sampled_tokens(rollout: &Rollout) -> usize {
+    rollout.infos.iter().map(|info| info.tokens).sum()
 }
 
 /// A value for each group of responses in some rounds, from its first response.

@@ -156,6 +156,51 @@ fn engine_samples_multi_turn_episodes() {
     assert_eq!(curve(&scene, "d1", "reward"), curve(&scene, "d2", "reward"));
 }
 
+#[test]
+fn engine_samples_the_evaluations_of_a_mixture_together() {
+    let scene = Scene::new();
+    // An episode is answered only once both tasks have one that is open.
+    scene.write(
+        "game.py",
+        "import pathlib, time\nclass Game:\n    def reset(self, word):\n        self.word = word\n    def step(self, text):\n        \
+         kind, task = self.word.split()\n        pathlib.Path(f'open-{kind}-{task}').touch()\n        \
+         while len(list(pathlib.Path().glob(f'open-{kind}-*'))) < 2:\n            time.sleep(0.01)\n        \
+         return '', len(text), True\n",
+    );
+    for task in ["a", "b"] {
+        let declarations = r#"data rows = jsonl("rows-TASK.jsonl") { word: text }
+            data held = jsonl("held-TASK.jsonl") { word: text }
+            env game(word: text) = python("game.py:Game", turns: 1, timeout: 100)
+            fn prompt() = chat(word)
+            fn sampling() = { with: game(word) }
+            fn score(roll: rollout) = roll.reward"#;
+        scene.write(&format!("{task}.rlhf"), &declarations.replace("TASK", task));
+        for kind in ["rows", "held"] {
+            scene.write(&format!("{kind}-{task}.jsonl"), &format!("{{\"word\": \"{kind} {task}\"}}\n"));
+        }
+    }
+
+    let program = r#"use task.sums { prompts, held, prompt, score }
+        model policy = causal("./model", optim: adamw(1e-3))
+        step over prompts[B: 2], iterations: 1 {
+          roll = generate(policy, prompt OPTIONS)[G: 2, T: ..4]
+          train policy { minimize -mean(logp(policy, roll) * score(roll)) }
+        }
+        eval every 1 over held {
+          best = generate(policy, prompt OPTIONS)[T: ..4]
+          lp = logp(policy, best)
+          log size: mean(score(best)), apart: max(abs(best.logp - lp))
+        }"#;
+    let (url, _) = start(&scene.path("model"), Flaw::None);
+    write_program(&scene, program, &format!(", engine: vllm(\"{url}\")"));
+    assert_says(&run(&scene, &["p.rlhf", "task=a.rlhf,b.rlhf", "--out", "out", "--layout", "d2"]), 0, &[]);
+
+    for evaluation in scene.metrics("out", "eval") {
+        let gaps = ["a.apart", "b.apart"].map(|name| evaluation["metrics"][name].as_f64().unwrap());
+        assert!(gaps.iter().all(|gap| *gap < 1e-4), "{evaluation}");
+    }
+}
+
 /// Runs two iterations with these arguments of `generate`, and returns the responses. Sampling and training must agree.
 fn responses(scene: &Scene, options: &str, out: &str, flags: &[&str]) -> Vec<String> {
     write_program(scene, &GRPO.replace("T: ..3", "T: ..6"), options);

@@ -16,7 +16,8 @@ use crate::estimate::cost::Costs;
 use crate::estimate::decoding::Decoding;
 use crate::estimate::memory::{self, Memory, Role};
 use crate::estimate::overhead;
-use crate::estimate::work::Work;
+use crate::estimate::work::{Work, Workload};
+use crate::joint_evaluations::later_evaluations;
 use crate::kv_cache::CacheBudget;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::logits::LogitsExchange;
@@ -149,7 +150,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
                 node: id,
                 model: Some(model),
                 work: workload.of(id)?,
-                longest: workload.longest(id)?,
+                longest: with_later_evaluations(workload, id)?,
                 needs: vec![],
                 late: crate::copies::samples_late(graph, graph.dag.node(id)) && graph.changes(model),
                 follows: None,
@@ -160,6 +161,20 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
         })
     };
     scopes(graph).flat_map(|scope| graph.order(scope)).flat_map(models).filter_map(eval).collect()
+}
+
+/// The largest work of an evaluation's call. In a mixture, one pass also samples the later evaluations with its group size.
+fn with_later_evaluations(workload: &Workload, id: NodeId) -> Option<Work> {
+    let own = workload.longest(id)?;
+    let Work::Generate(mut joint) = own else { return Some(own) };
+    for later in later_evaluations(workload.graph, id) {
+        if let Some(Work::Generate(batch)) = workload.longest(later.call)
+            && batch.group == joint.group
+        {
+            joint = joint.joined(&batch);
+        }
+    }
+    Some(Work::Generate(joint))
 }
 
 impl Calls<'_> {
