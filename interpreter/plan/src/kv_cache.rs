@@ -8,6 +8,9 @@ pub const SMALLEST_PAGE: usize = 32;
 /// Tokens of the largest page on GPUs.
 pub const LARGEST_PAGE: usize = 256;
 
+/// Elements of a panel of values on a CPU. The values of each head fill whole panels.
+pub const CPU_VALUE_PANEL: usize = 16;
+
 /// Decode steps that a GPU takes between two host reads of the sampled tokens.
 pub const ROUND: usize = 8;
 

@@ -11,7 +11,7 @@ use rlhf_lang::graph::display::number;
 use rlhf_lang::graph::{AxisId, Graph, NodeKind, RolloutId, Schedule};
 use rlhf_lang::source::Span;
 use rlhf_plan::equal_rewards::first_equals;
-use rlhf_plan::estimate::memory::DECODING_ROWS;
+use rlhf_plan::estimate::memory::{CANDIDATES_IN_FLIGHT, DECODING_ROWS};
 use rlhf_plan::placement::Placement;
 
 /// Fixed bytes per response, and bytes per token summed over all copies of it.
@@ -19,6 +19,8 @@ const RESPONSE_BYTES: f64 = 1000.0;
 const TOKEN_BYTES: f64 = 16.0;
 /// Further bytes of a response of the current batch, while it is sampled and trained on.
 const WORKING_BYTES: f64 = 2000.0;
+/// Bytes for each candidate in the replies of a served model, with the requests and the allocator's arenas of their threads.
+const CANDIDATE_BYTES: f64 = 40.0;
 /// Private memory of an environment's supervisor, and of each of its workers.
 const SUPERVISOR_BYTES: f64 = 40e6;
 const WORKER_BYTES: f64 = 3.5e6;
@@ -53,6 +55,13 @@ impl HostNeeds {
             Schedule::Iterations(count) => count as f64,
             Schedule::Epochs(_) => f64::INFINITY,
         };
+
+        // A rank makes one served call at a time.
+        let is_asking = |rank: &usize| {
+            graph.served_calls().any(|(id, _)| placement.mesh(id).is_some_and(|mesh| mesh.ranks().contains(rank)))
+        };
+        let asking_ranks = local_ranks.clone().filter(is_asking).count();
+        needs.response_bytes += (asking_ranks * CANDIDATES_IN_FLIGHT) as f64 * CANDIDATE_BYTES;
 
         let first_equals = first_equals(graph);
         for id in graph.dag.order() {

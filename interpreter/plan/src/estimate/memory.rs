@@ -13,7 +13,7 @@ use crate::coupling::Coupling;
 use crate::estimate::adapters::{RankAdapters, token_selectors};
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::work::{Batch, Head, Work, Workload};
-use crate::kv_cache::CacheWidth;
+use crate::kv_cache::{CPU_VALUE_PANEL, CacheWidth};
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
 use crate::shape::ModelShape;
@@ -61,6 +61,8 @@ pub const CPU_PREFILL_TOKENS: usize = 512;
 pub const GPU_PREFILL_TOKENS: usize = 8192;
 /// Responses decoded at once at most, unless the call sets `decode`.
 pub const DECODING_ROWS: u64 = 256;
+/// The most candidates in the replies of a served model that a rank awaits at once.
+pub const CANDIDATES_IN_FLIGHT: usize = 1 << 20;
 
 /// Bytes of an f32: the dtype of gradients, moments and logits, whatever the parameters have.
 pub(super) const F32: u64 = 4;
@@ -423,12 +425,18 @@ pub(crate) fn kv_bytes_per_token(shape: &ModelShape, layout: &Layout, width: u64
 /// Elements of a token in one layer of a device's KV cache. Tensor-parallel ranks replicate latents, and a CPU keeps them in the
 /// layouts of both keys and values.
 pub(super) fn cached_elements(shape: &ModelShape, layout: &Layout, device: &DeviceSpec) -> u64 {
+    let panel = if device.is_host() { CPU_VALUE_PANEL } else { 1 };
     match shape.passes.latent {
-        Some(latent) if device.is_host() => 2 * latent,
+        Some(latent) if device.is_host() => latent + latent.next_multiple_of(panel as u64),
         Some(latent) => latent,
         None => {
-            let keys = CacheWidth::new(shape.kv_heads_by_kind(), layout.tp).elements as u64;
-            product(&[2, keys]).saturating_add(shape.extras().index_keys)
+            let keys = shape.kv_heads_by_kind();
+            let mut values = keys;
+            for heads in [&mut values.full, &mut values.windowed] {
+                heads.dim = heads.dim.next_multiple_of(panel);
+            }
+            let elements = [keys, values].map(|heads| CacheWidth::new(heads, layout.tp).elements as u64);
+            elements.into_iter().fold(shape.extras().index_keys, u64::saturating_add)
         }
     }
 }

@@ -375,6 +375,54 @@ fn kv_cache_takes_free_memory_up_to_what_responses_need() {
 }
 
 #[test]
+fn kv_cache_of_a_cpu_has_whole_panels_of_values() {
+    let config = serde_json::json!({
+        "num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 2, "num_key_value_heads": 2,
+        "intermediate_size": 32, "vocab_size": 258,
+    });
+    let shape = ModelShape::from_config(&config).expect("all sizes");
+    let machine = rlhf_plan::estimate::machine::estimate(1, 2, 64 << 30);
+    let peak = |limit| {
+        let graph = reinforce(limit);
+        let placement = Placement::symmetric(&graph, Layout::default());
+        with_calls(&graph, shape, &machine, |calls| Forecast::new(calls, &placement).peak().expect("a device").total())
+    };
+    // Two layers with two heads, each with 8 keys and 16 values in f32.
+    let token = 2 * 2 * (8 + 16) * 4;
+    assert_eq!(peak(4096) - peak(3072), 256 * 1024 * token);
+}
+
+#[test]
+fn kv_cache_of_an_evaluation_holds_those_of_the_later_tasks() {
+    let text = r#"use task.sums { prompts, held, prompt }
+        model policy = causal("./model", dtype: bf16, optim: adamw(1e-6))
+        step over prompts[B: 2], iterations: 1 {
+          roll = generate(policy, prompt)[G: 2, T: ..8]
+          train policy { minimize -mean(logp(policy, roll)) }
+        }
+        eval every 1 over held[H: 64] {
+          best = generate(policy, prompt)[T: ..8192]
+          log size: mean(len(best, T))
+        }"#;
+    let task = r#"data rows = jsonl("rows.jsonl") { question: text }
+        data held = jsonl("held.jsonl") { question: text }
+        fn prompt() = chat(question)"#;
+    let peak = |tasks: &str| {
+        let overrides = [("task".to_string(), tasks.to_string())];
+        let load = |path: &str| ["a.rlhf", "b.rlhf"].contains(&path).then(|| task.to_string());
+        let compiled = compile(&Request { name: "mine.rlhf", text, overrides: &overrides, load: &load });
+        let graph = compiled.graph.unwrap_or_else(|| panic!("{:?}", compiled.diagnostics));
+        let placement = Placement::symmetric(&graph, Layout::default());
+        let forecast =
+            with_calls(&graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| Forecast::new(calls, &placement));
+        forecast.peak().expect("a device").total()
+    };
+    let token = 2 * 2 * 16 * 4 * 128;
+    let [one, two] = ["a.rlhf", "a.rlhf,b.rlhf"].map(peak);
+    assert!(two >= one + 64 * 8192 * token, "{one} and {two}");
+}
+
+#[test]
 fn sampling_counts_the_recurrent_states_of_shared_prefixes() {
     const STATE: u64 = 1 << 28;
     let [(small, cache), (large, _)] = [STATE, 2 * STATE].map(|state| {

@@ -16,6 +16,7 @@ use rlhf_base::files;
 use rlhf_comm::Group;
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{ForwardOutput, Node, NodeId, NodeKind, Served};
+use rlhf_plan::estimate::memory::CANDIDATES_IN_FLIGHT;
 use rlhf_plan::job::Event;
 use rlhf_text::teacher::{PROBE, Roles};
 use rlhf_text::{Conversation, Tokenizer};
@@ -28,9 +29,6 @@ use crate::fault::{Fault, Result, heartbeat};
 use crate::frame::{Frame, Response};
 use crate::setup::Setup;
 use crate::{batch, events, inspect, train};
-
-/// The most candidates in the replies that a rank awaits at once. A parsed one takes about ten bytes.
-const CANDIDATES_IN_FLIGHT: usize = 1 << 20;
 
 /// The servers of the served calls in which this rank takes part.
 pub struct ServedModels(HashMap<NodeId, Vec<Server>>);
