@@ -4,6 +4,7 @@
 * Tasks: the time of an iteration of `grpo` on a mixture, against the sum of iterations on each of its tasks alone. The mixture has
   as many prompts of each task as that task's own run. It updates the model once, whereas the separate runs update it once each.
 * Split: the time and the memory of eight tasks, against one task with the same rows.
+* Served teacher: the peak memory of distillation on long prompts, against the forecast.
 """
 
 import argparse
@@ -15,6 +16,7 @@ from statistics import fmean
 from bench.common.measuring import ROOT, THREADS, Json, Spread, expect, print_table, rlhf_run, scratch, write_rows
 from bench.common.tiny_model import write_tiny_model
 
+from .served_teacher import compare_served_teacher
 from .short_jobs import SUMS
 from .split_task import compare_split
 
@@ -41,6 +43,8 @@ def main() -> None:
         compare_teachers(model, folder)
         compare_tasks(model, folder, rounds=1 if options.smoke else 3, timed_steps=1 if options.smoke else 3)
         compare_split(model, folder, rounds=1 if options.smoke else 3)
+        prompts, prompt_tokens = (4, 100) if options.smoke else (256, 4000)
+        compare_served_teacher(model, folder, prompts, prompt_tokens)
 
 
 def compare_teachers(model: Path, folder: Path) -> None:
