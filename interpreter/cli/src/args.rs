@@ -18,6 +18,9 @@ pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
+    /// The arguments after the subcommand, as they were given.
+    #[arg(skip)]
+    pub arguments: Vec<String>,
 }
 
 /// The version with its commit, as in `0.3.0 (a7c234b)`.
@@ -29,7 +32,11 @@ pub fn version() -> String {
 impl Cli {
     /// Parses the process's arguments, or exits. The commit is looked up only for `--version`, since a clone asks git for it.
     pub fn from_arguments() -> Cli {
-        crate::words::of_process().and_then(Cli::try_parse_from).unwrap_or_else(|error| match error.kind() {
+        let parse = |words: Vec<std::ffi::OsString>| {
+            let arguments = words.iter().skip(2).map(|word| word.to_string_lossy().into_owned()).collect();
+            Cli::try_parse_from(words).map(|cli| Cli { arguments, ..cli })
+        };
+        crate::words::of_process().and_then(parse).unwrap_or_else(|error| match error.kind() {
             clap::error::ErrorKind::DisplayVersion => {
                 Cli::command().version(version()).try_get_matches().err().unwrap_or(error).exit()
             }
@@ -316,7 +323,7 @@ pub struct PlanFor {
 /// `rlhf report`
 #[derive(Debug, Args)]
 pub struct Report {
-    /// The directory of a run, such as runs/grpo-1, or of a sweep. Several are compared
+    /// The directory of a run, such as runs/grpo-1, or of a sweep. Several are compared with the first
     #[arg(required = true, value_name = "RUN")]
     pub runs: Vec<PathBuf>,
     /// Write the report to this file; a name that ends in .svg gets the curves as an image [default: report.html in the
@@ -326,6 +333,9 @@ pub struct Report {
     /// Instead of a report, write a run's timeline to this file, as a JSON trace for Perfetto
     #[arg(long, value_name = "FILE", conflicts_with = "output")]
     pub trace: Option<PathBuf>,
+    /// Print the verdict on several runs or on a sweep as JSON, and write a report only with `--output`
+    #[arg(long, conflicts_with = "trace")]
+    pub json: bool,
 }
 
 /// `rlhf benchmark`

@@ -48,7 +48,7 @@ fn command() -> u8 {
         Command::Export(args) => command::export::export(args),
         Command::Push(args) => command::push::push(args),
         Command::Run(args) => command::run::run(args),
-        Command::Sweep(args) => command::sweep::sweep(args),
+        Command::Sweep(args) => command::sweep::sweep(args, &cli.arguments),
         Command::Launch(args) => command::launch::launch(args),
         Command::Setup(args) => command::setup::setup(args),
         Command::Profile(args) => command::profile::profile(args),

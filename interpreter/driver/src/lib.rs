@@ -51,6 +51,8 @@ mod shipped_data;
 #[doc(hidden)]
 pub mod sweep;
 mod trust;
+#[doc(hidden)]
+pub mod verdict;
 
 pub use check::{CheckOptions, CheckReport, Checker, check};
 pub use error::{Error, ErrorKind, Result};

@@ -156,6 +156,6 @@ fn first_fitting(fraction: f64, letters: usize) -> usize {
 }
 
 /// A fraction as a percentage, to a tenth of a pixel.
-fn percentage(fraction: f64) -> String {
+pub fn percentage(fraction: f64) -> String {
     format!("{:.2}%", fraction * 100.0)
 }

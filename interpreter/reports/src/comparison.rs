@@ -15,11 +15,12 @@ use crate::metrics::{self, Phase, Series};
 use crate::run::{Run, iterations};
 use crate::summary::Summary;
 use crate::variant::{ABSENT, SeedSummary, Variant, all_runs, results_table};
+use crate::verdict::{self, Verdict};
 use crate::{diagnostics, results};
 
-/// The results of several runs, the settings that differ, and one figure per metric with all runs overlaid. Runs that differ
-/// only in their seed share a line and a band.
-pub fn comparison_page(runs: &[Run]) -> String {
+/// The verdict on several runs, their results, the settings that differ, and one figure per metric with all runs overlaid. Runs
+/// that differ only in their seed share a line and a band.
+pub fn comparison_page(runs: &[Run], verdict: &Verdict) -> String {
     let variants = &Variant::group(runs);
     let names: Vec<&str> = variants.iter().map(|v| v.name.as_str()).collect();
     let title = names.join(" · ");
@@ -37,6 +38,7 @@ pub fn comparison_page(runs: &[Run]) -> String {
             &[(runs.len().to_string(), "runs compared")],
             &early_end_notes.chain(inputs::warning(&runs)).collect::<Vec<_>>().join(" "),
         ),
+        verdict::section(verdict, |_| Verdict::MORE_RUNS.into()),
         results::setup(&runs),
         diagnostics::of_variants(variants),
         if has_several_seeds(variants) {
@@ -257,11 +259,14 @@ mod tests {
 
     #[test]
     fn comparison_overlays_curves_and_lists_only_differing_settings() {
-        let page = comparison_page(&[
-            run("<a>", "<1>", "reward", [1.0, 2.0]),
-            run("b", "2", "reward", [3.0, 4.0]),
-            run("c", "2", "margin", [5.0, 6.0]),
-        ]);
+        let page = comparison_page(
+            &[
+                run("<a>", "<1>", "reward", [1.0, 2.0]),
+                run("b", "2", "reward", [3.0, 4.0]),
+                run("c", "2", "margin", [5.0, 6.0]),
+            ],
+            &Verdict::default(),
+        );
 
         let figure = page.split("<figure").find(|f| f.contains("<b>reward</b>")).expect("a figure");
         let (legend, figure) = figure.split_once("</ul>").expect("a line per run");

@@ -40,6 +40,7 @@ mod text;
 mod timeline;
 mod tokens;
 mod variant;
+mod verdict;
 
 pub use batch::batch_text;
 pub use comparison::comparison_page;
@@ -65,3 +66,4 @@ pub use sweep::Sweep;
 pub use text::timeline;
 pub use timeline::svg;
 pub use variant::{SeedSummary, Spread, Variant, results_table};
+pub use verdict::{Difference, Estimate, Figures, LastEvaluation, Measure, Outcome, Replicate, Scorer, Verdict};

@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_graph::{Direction, HELD_MEASURE, MetricFacts};
-use rlhf_plan::job::{Report, STANDARD_ERROR, is_shown};
+use rlhf_graph::{Direction, HELD_MEASURE, MetricFacts, name_in_mixture};
+use rlhf_plan::job::{Report, STANDARD_ERROR, TASK_REWARD, is_shown};
 
 use crate::health::is_health_sign;
 use crate::held_out::TaskResult;
@@ -150,6 +150,16 @@ pub(crate) fn main_evaluation(facts: &MetricFacts, names: &[&str]) -> Option<usi
     main_position(&Vec::from_iter(names.iter().map(|name| without_task(facts, name))), &rewards)
 }
 
+/// The names of one task's evaluation metrics, the main one first.
+pub(crate) fn task_evaluations(run: &Run, task: Option<&str>) -> Vec<String> {
+    let names = ranked(run, Phase::Evaluation).into_iter().map(|series| series.name);
+    let mut own = Vec::from_iter(names.filter(|name| tasks::owns(&run.facts, task, name)));
+    if let Some(main) = main_evaluation(&run.facts, &Vec::from_iter(own.iter().map(String::as_str))) {
+        own[..=main].rotate_right(1);
+    }
+    own
+}
+
 /// An empty series with a metric's name in its task, since the words of a task's name say nothing about the topic.
 fn without_task(facts: &MetricFacts, name: &str) -> Series {
     Series::logged(tasks::split(facts, name).1, &[], &[])
@@ -192,12 +202,26 @@ pub fn first_screen(runs: &[&Run]) -> Vec<(Phase, String)> {
         let metrics = runs.iter().flat_map(move |run| ranked(run, phase).into_iter().take(per_run));
         metrics.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
     };
-    let training = names(Phase::Training, 1);
-    let of_mixtures = runs.iter().flat_map(|run| &run.held_out.tasks).filter(|result| result.task.is_some());
-    let mut seen = BTreeSet::new();
-    let of_tasks = of_mixtures.filter_map(TaskResult::shown_metric).filter(|name| seen.insert(*name));
-    let tasks = Vec::from_iter(of_tasks.map(|name| (Phase::Evaluation, name.to_owned())));
+    // A mean over the tasks differs between equal models if their shares differ.
+    let has_one_mix = runs.iter().all(|run| run.facts.tasks == runs[0].facts.tasks && run.mix == runs[0].mix);
+    let training = names(Phase::Training, 1).filter(|_| has_one_mix);
+
+    let mut tasks = vec![];
+    for run in runs {
+        for task in &run.facts.tasks {
+            let shown = run.held_out.of(Some(task)).and_then(TaskResult::shown_metric).map(String::from);
+            let evaluated = shown.or_else(|| task_evaluations(run, Some(task)).into_iter().next());
+            let reward = (!has_one_mix).then(|| (Phase::Training, name_in_mixture(task, TASK_REWARD)));
+            let metric = evaluated.map(|name| (Phase::Evaluation, name)).or(reward);
+            tasks.extend(metric.filter(|metric| !tasks.contains(metric)));
+        }
+    }
     if !tasks.is_empty() {
+        // A run of a single task keeps its own result beside mixtures.
+        let single = runs.iter().find(|run| run.facts.tasks.is_empty());
+        let main = single.and_then(|run| task_evaluations(run, None).into_iter().next());
+        tasks.extend(main.map(|name| (Phase::Evaluation, name)));
+
         // Each task of a mixture is shown, however many there are.
         let count = RESULTS.max(tasks.len());
         return tasks.into_iter().chain(training).take(count).collect();

@@ -11,6 +11,7 @@ use crate::comparison::{self, Metrics};
 use crate::costs::{self, CostTable};
 use crate::run::short_name;
 use crate::variant::{Variant, all_runs};
+use crate::verdict::{self, Verdict};
 use crate::{diagnostics, document, inputs, metrics, panels, results};
 
 /// The complete runs of a sweep, by variant.
@@ -26,10 +27,12 @@ pub struct Sweep {
     pub seeds: usize,
     /// Sentences on what is left out: params that a program lacks, and runs that failed or have not finished.
     pub omissions: Vec<String>,
+    /// The comparison of the variants with the first.
+    pub verdict: Verdict,
 }
 
 impl Sweep {
-    /// Renders the table of results, and every metric with a line and a band per variant.
+    /// Renders the verdict, the table of results, and every metric with a line and a band per variant.
     pub fn page(&self) -> String {
         let variants = &self.variants;
         let title = self.title();
@@ -41,6 +44,7 @@ impl Sweep {
 
         let body = [
             document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &notes.join(" ")),
+            verdict::section(&self.verdict, Verdict::more_seeds),
             results::setup(&runs),
             diagnostics::of_variants(variants),
             comparison::results_over_seeds(variants, &shown),

@@ -10,19 +10,20 @@ as JSON. The elements of a flag's list are joined with commas, except that `stop
 """
 
 import json
+import os
 import sys
 from contextlib import closing
 
 from ._batch import Batch
-from ._command import NONE, Arguments, Params, StrPath, arguments, capture
+from ._command import NONE, Arguments, Params, StrPath, arguments, capture, output
 from ._objects import Objects
-from ._records import Diagnostic, Done, Error, Eval, Event, Iteration, Plan, Recorded, Saved, failure, parse
+from ._records import Diagnostic, Done, Error, Eval, Event, Iteration, Plan, Recorded, Saved, Verdict, failure, parse
 from ._run import Run
 from ._run_dir import RunDir, load_run
 
 __all__ = [
     "Batch", "Diagnostic", "Done", "Error", "Eval", "Event", "Iteration", "Plan", "Recorded", "Run", "RunDir", "Saved",
-    "branch", "check", "load_run", "plan", "resume", "run", "show_rows",
+    "Verdict", "branch", "check", "compare", "load_run", "plan", "resume", "run", "show_rows",
 ]  # fmt: skip
 
 
@@ -98,6 +99,13 @@ def resume(
     """Resumes a run from its last save. `steps=` or `epochs=` extends it; like `iterations`, they count from its beginning."""
     flags = {"resume": directory, "iterations": iterations, **options, "json": True}
     return Run(arguments("run", flags, more=length), directory, quiet=quiet)
+
+
+def compare(*directories: StrPath, report: StrPath | None = None) -> Verdict:
+    """Compares runs, or the variants of a sweep, with the first. `report` is a file for the page of `rlhf report`."""
+    command = arguments("report", {"output": report, "json": True})
+    command.words.extend(["--", *(os.fspath(directory) for directory in directories)])
+    return parse(Verdict, json.loads(output(command)))
 
 
 def _show_untested(remarks: bytes) -> None:

@@ -109,6 +109,22 @@ class Plan:
     counts: list[dict[str, Any]] = field(default_factory=list, repr=False)
 
 
+@dataclass(frozen=True)
+class Verdict:
+    """The comparison of variants with the first one, the `baseline`. Printing it shows its sentences."""
+
+    baseline: str | None  # None: fewer than two variants have a run
+    # A flat row per task and variant: `variant`, `metric`, `outcome`, `difference`, `low`, `high` and so on.
+    differences: list[dict[str, Any]]
+    notes: list[str]
+    next_seeds: int | None  # the seeds that each variant should have next, if more would help
+    command: str | None = None  # adds those seeds to a sweep
+
+    def __str__(self) -> str:
+        sentences = [difference["sentence"] for difference in self.differences]
+        return "\n".join([*sentences, *self.notes, *filter(None, [self.command])])
+
+
 def parse(record: type[T], fields: Mapping[str, Any]) -> T:
     """Builds a record from a JSON object, ignoring the keys it does not have."""
     return record(**{name: fields[name] for name in signature(record).parameters if name in fields})

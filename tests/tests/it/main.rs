@@ -8,6 +8,7 @@ mod chat;
 mod clone_setup;
 mod cluster;
 mod collective_trial;
+mod comparisons;
 mod conversations;
 mod counted_memory;
 mod counts;

@@ -43,7 +43,7 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
         compare(&mut scores, evaluate(args, &baseline, &model.run)?);
         store(&model, &scores)?;
     }
-    super::report::report(&Report { runs: vec![model.run], output: None, trace: None })
+    super::report::report(&Report { runs: vec![model.run], output: None, trace: None, json: false })
 }
 
 /// A model to evaluate.

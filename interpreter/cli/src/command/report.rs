@@ -3,9 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_driver::plan::replan;
-use rlhf_driver::{Error, Result, RunDir, sweep};
+use rlhf_driver::{Error, Result, RunDir, sweep, verdict};
 use rlhf_plan::estimate::timeline::IterationRecord;
-use rlhf_reports::{Run, Variant, bands_svg, chrome_trace, comparison_page, curves_svg, is_chrome_trace, report_page};
+use rlhf_reports::{
+    Run, Variant, Verdict, bands_svg, chrome_trace, comparison_page, curves_svg, is_chrome_trace, report_page,
+};
+use serde_json::json;
 
 use crate::args::Report;
 use crate::{outfile, output};
@@ -13,8 +16,8 @@ use crate::{outfile, output};
 /// What a report is about.
 enum Subject {
     Run(Box<Run>),
-    Sweep(rlhf_reports::Sweep),
-    Comparison(Vec<Run>),
+    Sweep(Box<rlhf_reports::Sweep>),
+    Comparison(Vec<Run>, Verdict),
 }
 
 /// Writes the page of a run or a sweep, or one that compares several; or their curves as an image, or a trace.
@@ -24,8 +27,18 @@ pub fn report(args: &Report) -> Result<u8> {
     }
 
     let mut subject = Subject::read(&args.runs)?;
+    if args.json {
+        output::object(&json!(subject.verdict()?));
+        if args.output.is_none() {
+            return Ok(0);
+        }
+    } else {
+        // Standard output has only the path, for `open $(rlhf report a b)`.
+        output::err(&subject.verdict_text());
+    }
+
     let default_path = match subject {
-        Subject::Comparison(_) => "comparison.html".into(),
+        Subject::Comparison(..) => "comparison.html".into(),
         _ => args.runs[0].join("report.html"),
     };
     if args.output.is_none() && default_path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
@@ -49,8 +62,17 @@ pub fn report(args: &Report) -> Result<u8> {
 
     outfile::check_writable(Some(&path), kind, outfile::is_markup)?;
     outfile::write(&path, &text)?;
-    output::out(&format!("{}\n", path.display()));
+    if !args.json {
+        output::out(&format!("{}\n", path.display()));
+    }
     Ok(0)
+}
+
+/// Formats a verdict with a sentence on each line. `more_seeds` says how to get a number of seeds, if no command is known.
+pub fn verdict_text(verdict: &Verdict, more_seeds: impl Fn(usize) -> String) -> String {
+    let command = verdict.command.as_ref().map(|command| format!("This command adds the seeds:\n  {command}"));
+    let advice = command.or_else(|| verdict.next_seeds.map(more_seeds));
+    verdict.sentences().chain(advice.as_deref()).map(|line| format!("{line}\n")).collect()
 }
 
 /// Writes the recorded iterations of a run as a trace for Perfetto.
@@ -88,20 +110,37 @@ fn iteration_records(run: &RunDir) -> Vec<IterationRecord> {
 impl Subject {
     fn read(dirs: &[PathBuf]) -> Result<Subject> {
         Ok(match dirs {
-            [dir] if sweep::is_sweep(dir) => Subject::Sweep(sweep::report(dir)?.results),
+            [dir] if sweep::is_sweep(dir) => Subject::Sweep(Box::new(sweep::report(dir)?.results)),
             [dir] => Subject::Run(Box::new(RunDir::new(dir).report()?)),
             dirs => {
-                let runs = dirs.iter().map(|dir| runs(dir));
-                Subject::Comparison(runs.collect::<Result<Vec<_>>>()?.concat())
+                let runs = dirs.iter().map(|dir| runs(dir)).collect::<Result<Vec<_>>>()?.concat();
+                let verdict = verdict::of(&Variant::group(&runs));
+                Subject::Comparison(runs, verdict)
             }
         })
+    }
+
+    fn verdict(&self) -> Result<&Verdict> {
+        match self {
+            Subject::Run(_) => Err(Error::usage("a single run has no verdict", "name several runs, or a sweep")),
+            Subject::Sweep(sweep) => Ok(&sweep.verdict),
+            Subject::Comparison(_, verdict) => Ok(verdict),
+        }
+    }
+
+    fn verdict_text(&self) -> String {
+        match self {
+            Subject::Run(_) => String::new(),
+            Subject::Sweep(sweep) => verdict_text(&sweep.verdict, Verdict::more_seeds),
+            Subject::Comparison(_, verdict) => verdict_text(verdict, |_| Verdict::MORE_RUNS.into()),
+        }
     }
 
     fn page(&self) -> String {
         match self {
             Subject::Run(run) => report_page(run),
             Subject::Sweep(sweep) => sweep.page(),
-            Subject::Comparison(runs) => comparison_page(runs),
+            Subject::Comparison(runs, verdict) => comparison_page(runs, verdict),
         }
     }
 
@@ -109,7 +148,7 @@ impl Subject {
         match self {
             Subject::Run(run) => curves_svg(run),
             Subject::Sweep(sweep) => sweep.svg(),
-            Subject::Comparison(runs) => bands_svg(&format!("{} runs compared", runs.len()), &Variant::group(runs)),
+            Subject::Comparison(runs, _) => bands_svg(&format!("{} runs compared", runs.len()), &Variant::group(runs)),
         }
     }
 }

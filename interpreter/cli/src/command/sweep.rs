@@ -7,9 +7,10 @@ use rlhf_driver::sweep::{RunState, Sweep, SweepEvent, SweepReport, SweepRun};
 use rlhf_driver::{Error, ErrorKind, Program, Result, RunOptions, Trust};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Sources;
-use rlhf_reports::{Variant, results_table};
+use rlhf_reports::{Variant, Verdict, results_table};
 use serde_json::{Value, json};
 
+use super::report::verdict_text;
 use crate::args;
 use crate::report::{self, Format};
 use crate::signals::{self, INTERRUPTED};
@@ -17,10 +18,11 @@ use crate::terminal::{Mode, Terminal};
 use crate::{output, words};
 
 /// Checks all variants, executes the incomplete runs, and prints the results. The exit code is 1 if a run failed.
-pub fn sweep(args: &args::Sweep) -> Result<u8> {
+pub fn sweep(args: &args::Sweep, arguments: &[String]) -> Result<u8> {
     let (programs, params) = programs_and_params(args)?;
     let mode = Mode::of(&args.output);
-    let mut sweep = Sweep::of_programs(&programs, &params, args.seeds.into(), &options(args, mode))?;
+    let mut sweep =
+        Sweep::of_programs(&programs, &params, args.seeds.into(), &options(args, mode))?.with_arguments(arguments);
     for notice in sweep.notices() {
         output::err(&format!("{notice}\n"));
     }
@@ -52,7 +54,9 @@ pub fn sweep(args: &args::Sweep) -> Result<u8> {
     })?;
 
     terminal.print(&results(&report, &dir));
-    print_event(args, "summary", report.summary);
+    let mut summary = report.summary;
+    summary["verdict"] = json!(report.results.verdict);
+    print_event(args, "summary", summary);
     Ok(match (report.unfinished, report.failed) {
         (0, 0) => 0,
         (1.., _) if interrupter.is_interrupted() => INTERRUPTED,
@@ -169,10 +173,14 @@ fn heading(number: usize, total: usize, run: &SweepRun) -> String {
     }
 }
 
-/// Formats the table of results, what it leaves out, and the files of the report.
+/// Formats the verdict, the table of results, what it leaves out, and the files of the report.
 fn results(report: &SweepReport, dir: &Path) -> String {
     let variants = &report.results.variants;
-    let mut text = format!("\n{}", output::aligned(&results_table(variants)));
+    let mut text = verdict_text(&report.results.verdict, Verdict::more_seeds);
+    if !text.is_empty() {
+        text.insert(0, '\n');
+    }
+    text += &format!("\n{}", output::aligned(&results_table(variants)));
     if variants.iter().any(|variant| variant.runs.len() > 1) {
         text += &format!("First → last. {}\n", Variant::SPREAD);
     }

@@ -48,6 +48,7 @@ use crate::run_dir::branch_point::BranchPoint;
 use crate::{Error, Program, Result};
 pub use branch::Branch;
 pub(crate) use continuation::all_changes;
+pub(crate) use dependencies::Measures;
 pub use device::{check_all_reduce, requested_device, required_device};
 pub use event::{Event, RunSummary, Status};
 pub use models::download_inputs;

@@ -4,6 +4,7 @@
 //!
 //! A *variant* is one program with one value for each param. It has one run per seed.
 
+mod command;
 mod devices;
 mod findings;
 mod grid;
@@ -28,6 +29,7 @@ use crate::run_dir::inputs;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
 use crate::{DeviceType, Error, Event, Program, Result, RunDir, RunOptions, Status, Trust};
+use command::SweepCommand;
 use devices::SweepDevices;
 use findings::Findings;
 use grid::Grid;
@@ -168,6 +170,12 @@ impl Sweep {
         sweep.keep_texts_before_upgrade();
         sweep.refuse_changed_inputs(&sweep.programs)?;
         Ok(sweep)
+    }
+
+    /// Records the `arguments` after `rlhf sweep`, so that a report can give the command that adds seeds.
+    pub fn with_arguments(mut self, arguments: &[String]) -> Sweep {
+        self.record.command = SweepCommand::new(arguments);
+        self
     }
 
     /// Returns the sweep's directory.

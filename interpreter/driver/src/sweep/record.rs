@@ -9,6 +9,7 @@ use rlhf_formats::versions;
 use rlhf_lang::graph::Const;
 use serde::{Deserialize, Serialize};
 
+use super::command::SweepCommand;
 use super::{MAX_RUNS, SweepRun};
 use crate::run_dir::create;
 use crate::{Error, Result};
@@ -35,6 +36,9 @@ pub struct Record {
     /// The time that the chat templates of all runs read.
     #[serde(default = "rlhf_text::local_time")]
     pub template_time: i64,
+    /// None for a sweep of an earlier version, one with a secret param, or one that the library has started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<SweepCommand>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -121,6 +125,7 @@ impl Record {
             variants,
             earlier,
             template_time,
+            command: None,
         }
     }
 

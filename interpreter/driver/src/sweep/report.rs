@@ -9,9 +9,9 @@ use rlhf_plan::job::CURVES;
 use rlhf_reports::{Phase, Run, Sweep, Variant, short_name};
 use serde_json::{Value, json};
 
-use super::RunState;
 use super::record::{self, RECORD, Record};
-use crate::{DeviceType, Result, RunDir};
+use super::{MAX_RUNS, RunState};
+use crate::{DeviceType, Result, RunDir, verdict};
 
 /// Maximum number of failure messages on the page; the summary has all.
 const MAX_SHOWN_FAILURES: usize = 8;
@@ -100,19 +100,32 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
         variants.push(variant);
     }
 
+    // Fewer seeds than were planned would drop runs from the report.
+    let mut verdict = verdict::of(&variants);
+    let most_seeds = MAX_RUNS / variants.len().max(1);
+    verdict.next_seeds = verdict.next_seeds.map(|seeds| seeds.min(most_seeds).max(record.seeds.len()));
+    let summary = json!({
+        "format_version": versions::SWEEP_SUMMARY,
+        "program": record.program,
+        "verdict": verdict,
+        "variants": summaries,
+    });
+    verdict.command = record.command.zip(verdict.next_seeds).map(|(command, seeds)| command.with_seeds(dir, seeds));
+
     let failed = failures.len();
     let total = variants.len() * record.seeds.len();
     let counts = [(failed, "failed"), (unfinished, "not finished")].into_iter().filter(|(count, _)| *count > 0);
     let counts = counts.map(|(count, reason)| format!("Left out, {reason}: {count} of {total} runs."));
     let notices = record.notices.into_iter().chain(mixed_devices(&variants, &cpu_run_counts));
     Ok(SweepReport {
-        summary: json!({ "format_version": versions::SWEEP_SUMMARY, "program": record.program, "variants": summaries }),
+        summary,
         results: Sweep {
             program: record.program,
             programs,
             variants,
             seeds: record.seeds.len(),
             omissions: notices.chain(counts).chain(failures.into_iter().take(MAX_SHOWN_FAILURES)).collect(),
+            verdict,
         },
         failed,
         unfinished,

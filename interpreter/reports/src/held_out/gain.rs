@@ -120,9 +120,6 @@ impl Gain {
             |pair: &Pair, side: usize| pair.weights[side] * (pair.values[side] - means[side]) / total_weights[side];
         let error = standard_error(&Vec::from_iter(pairs.iter().map(|pair| influence(pair, 1) - influence(pair, 0))));
 
-        // Satterthwaite's degrees of freedom, which equal the number of prompts if all weigh the same.
-        let moment = |power| pairs.iter().map(|pair| pair.weights[1].powi(power)).sum::<f64>();
-        let effective_prompts = moment(2).powi(2) / moment(4);
         let [earlier_prompts, later_prompts] = evaluations.map(|rows| by_prompt(rows).len());
 
         Some(Gain {
@@ -136,7 +133,7 @@ impl Gain {
             unpaired: earlier_prompts.max(later_prompts) - pairs.len(),
             failed: pairs.iter().filter(|pair| pair.has_failed).count(),
             rows: pairs.iter().map(|pair| pair.copies).sum(),
-            has_too_few_prompts: effective_prompts.round() < MIN_PROMPTS,
+            has_too_few_prompts: has_too_few_prompts(pairs.iter().map(|pair| pair.weights[1])),
         })
     }
 
@@ -181,7 +178,14 @@ impl fmt::Display for Gain {
     }
 }
 
+/// Whether so few prompts carry the `weights` that a standard error is unreliable.
+pub fn has_too_few_prompts(weights: impl Iterator<Item = f64> + Clone) -> bool {
+    // Satterthwaite's degrees of freedom, which equal the number of prompts if all weigh the same.
+    let moment = |power| weights.clone().map(|weight| weight.powi(power)).sum::<f64>();
+    (moment(2).powi(2) / moment(4)).round() < MIN_PROMPTS
+}
+
 /// Returns `difference`, or 0 if it is small enough to be the rounding error of numbers of magnitude `size`.
-fn zero_if_negligible(difference: f64, size: f64) -> f64 {
+pub fn zero_if_negligible(difference: f64, size: f64) -> f64 {
     if difference.abs() <= 1e-12 * size.abs() { 0.0 } else { difference }
 }

@@ -4,3 +4,5 @@ mod coverage;
 mod mixed_guards;
 mod pages;
 mod progress;
+mod simulated_sweeps;
+mod verdict;

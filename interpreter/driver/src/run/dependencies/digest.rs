@@ -40,6 +40,15 @@ impl<'a> Upstream<'a> {
 
     /// The digest of `root`, which is any value with ids of this graph, and of all that those depend on.
     pub fn digest(&self, root: &dyn std::fmt::Debug) -> [u8; 32] {
+        self.digest_with(root, |_, _| None)
+    }
+
+    /// [`Upstream::digest`], in which `replace` may give another description of a part, from the type and the number of its id.
+    pub fn digest_with(
+        &self,
+        root: &dyn std::fmt::Debug,
+        mut replace: impl FnMut(&str, u32) -> Option<String>,
+    ) -> [u8; 32] {
         let mut hasher = Sha256::new();
         let mut parts = IndexSet::<(String, u32)>::new();
         let mut description = format!("{root:?}");
@@ -56,7 +65,7 @@ impl<'a> Upstream<'a> {
             hasher.update("\n");
 
             let Some((kind, id)) = parts.get_index(next) else { break };
-            description = self.describe(kind, *id);
+            description = replace(kind, *id).unwrap_or_else(|| self.describe(kind, *id));
         }
         hasher.finalize().into()
     }

@@ -14,6 +14,7 @@
 //! and `command` reward.
 
 mod digest;
+mod measure;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -25,6 +26,7 @@ use rlhf_reports::{Input, InputKind};
 
 use crate::run_dir::inputs;
 use digest::Upstream;
+pub use measure::Measures;
 
 /// The program that has made a state, and the program that continues from it.
 pub struct Dependencies<'a> {

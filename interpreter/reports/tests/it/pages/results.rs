@@ -1,7 +1,7 @@
 //! The first screen of a run's page: models, params, evaluations and reward.
 
 use rlhf_plan::job::Report;
-use rlhf_reports::{MeasuredMemory, Run, comparison_page, report_page};
+use rlhf_reports::{MeasuredMemory, Run, Verdict, comparison_page, report_page};
 
 use super::forecasts;
 
@@ -106,7 +106,7 @@ fn report_shows_models_params_and_measured_memory() {
 fn comparison_starts_with_the_results_of_each_run() {
     let short = Run { name: "runs/b".into(), steps: reports(1..=2, &["reward"]), ..Run::default() };
     assert_eq!(
-        results(&comparison_page(&[run(&["reward"], &["accuracy"]), short])),
+        results(&comparison_page(&[run(&["reward"], &["accuracy"]), short], &Verdict::default())),
         [
             "accuracy | evaluation | runs/a | 0 → 30 | iteration 0 → 30 | runs/b | – | not logged",
             "reward | training | runs/a | 3 → 25.5 | mean of iterations 1–5 → 21–30 | runs/b | 1 → 2 | iteration 1 → 2"
