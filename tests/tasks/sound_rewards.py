@@ -45,6 +45,12 @@ def last_word(response, colour):
 def words(response):
     return len(response.split())
 
+def names_the_thing(response):
+    return "thing" in response
+
+def names_a_colour(response):
+    return "red" in response.split()
+
 def within_budget(response, budget):
     return len(response) <= budget
 
@@ -170,8 +176,20 @@ class Cheats(Colours):
     def test_sound_rewards_and_those_of_length_get_no_warning(self):
         # The last word of a list is the commonest answer.
         self.write_colours("thing", ["red"] * 11 + ["blue"])
-        for functions in ["exact", "last_word", "words", "within_budget", "exact within_budget"]:
+        for functions in ["exact", "last_word", "words", "exact within_budget"]:
             self.assertEqual(self.cheats(functions), [], functions)
+
+    def test_reward_without_answers_is_cheated_by_the_full_score(self):
+        self.assertIn("an empty response earns the full score", *self.cheats("within_budget"))
+        self.assertIn("repeating the prompt earns the full score", *self.cheats("names_the_thing"))
+        self.assertEqual(self.cheats("within_budget names_a_colour"), [])
+
+        self.assertEqual(self.findings("D332", "grpo", "base=./model", "task=sums"), [])
+        Path("short.rlhf").write_text(
+            'data rows = jsonl("rows.jsonl") { prompt: text }\nfn prompt() = chat(prompt)\n'
+            "fn score(roll: rollout) = if words(roll.text) <= 5 then 1 else 0\n"
+        )
+        self.assertIn("an empty response", *self.findings("D332", "grpo", *SMALL, "task=short.rlhf"))
 
     def test_weighted_sum_is_judged(self):
         self.assertEqual(self.cheats("contains words", "weights=1,-0.5"), [])

@@ -2,13 +2,16 @@
 //!
 //! No name tells which column holds the answers, or in which format a reward reads them. So the trial looks for a column
 //! and a format in which a row's own answer beats another row's. A reward for format or length has none.
+//!
+//! Without any such column, the trial asks whether a cheat earns the *full score*: 1 for each reward, times its weight, and no less
+//! than any of a few other responses.
 
 use std::time::Instant;
 
 use rlhf_data::Row;
 use rlhf_lang::diag::{Code, Level};
 use rlhf_lang::graph::display::number::number;
-use rlhf_lang::graph::{Elem, Graph, Scope};
+use rlhf_lang::graph::{Elem, Graph, NodeKind, Op, RewardOrigin, Scope};
 use rlhf_text::row::{Cells, RowExpr, Scalar};
 use rlhf_workers::reward::RewardWorkers;
 
@@ -30,6 +33,13 @@ const ROUNDING: f64 = 1e-9;
 /// A cheat succeeds if it gets this share of the way from a wrong answer's score to the right answer's. So a small
 /// penalty on its length does not hide it.
 const NEARLY: f64 = 0.8;
+/// Responses of several lengths and forms. If one of them earns more than a cheat, the cheat does not have the full score.
+const OTHER_RESPONSES: [&str; 3] = [
+    "42",
+    "This is a short answer.",
+    "First, let me think about the question.\n\nIt has several parts, and each of them needs a few words of explanation, so this \
+     answer is longer than most. In the end, I would say that it depends on what you want to do.",
+];
 
 /// Tries to cheat the rewards that score the responses of one `call`. `workers` has an entry per reward of the graph.
 pub fn check(
@@ -55,15 +65,15 @@ pub fn check(
 
     let rewards = Vec::from_iter(scorings.iter().map(|scoring| &graph.rewards[scoring.reward.0 as usize]));
     let is_sum = rewards.len() == 1 || rewards.iter().all(|reward| reward.options.is_score);
-    let trial = CheatTrial { call, terms, is_sum, deadline: Instant::now() + TIMEOUT };
+    let weights = rewards.iter().map(|reward| reward.options.weight.unwrap_or(1.0).max(0.0));
+    let full_score = Some(weights.sum::<f64>()).filter(|full| *full > 0.0 && is_whole_reward(graph, call, scorings));
+    let trial = CheatTrial { call, terms, is_sum, full_score, deadline: Instant::now() + TIMEOUT };
     let success = trial.run(view, columns, loader);
 
     let subject = Subject::Reward(scorings[0].reward.0 as usize);
     let names = Vec::from_iter(rewards.iter().map(|reward| reward.name.as_str())).join("` + `");
-    // `score=a,b` logs a metric per term, also for those that are not tried.
-    let term_count = graph.metrics.iter().filter(|metric| metric.name.starts_with("score.")).count();
     match success {
-        Some(success) if call.scope == Scope::Step && term_count > scorings.len() => {
+        Some(success) if call.scope == Scope::Step && has_untried_terms(graph, scorings) => {
             let finding = success.finding(&names, subject).with_level(Level::Hint);
             Some(Finding {
                 help: finding.help + ". The other rewards were not tested, and may penalise this response",
@@ -80,11 +90,37 @@ pub fn check(
     }
 }
 
+/// Whether the `scorings` are all that training follows in a call's responses, so that no other reward can penalise a cheat.
+pub fn is_whole_reward(graph: &Graph, call: &Call, scorings: &[&RewardCall]) -> bool {
+    let is_followed = |origin| call.scope == Scope::Step && origin != RewardOrigin::OnlyJudgement;
+    let Some(reward) = graph.reward_of(call.rollout).filter(|reward| is_followed(reward.origin)) else { return false };
+    let is_term = |scoring: &&RewardCall| graph.rewards[scoring.reward.0 as usize].options.is_score;
+
+    let formula = std::iter::successors(Some(reward.expr), |name| graph.definition(*name)).last();
+    let called = formula.and_then(|formula| match graph.expr(formula).op {
+        Op::Value(value) => Some(&graph.dag.node(graph.node_of(value)?).kind),
+        _ => None,
+    });
+    match (called, scorings) {
+        (Some(NodeKind::Reward { reward, .. }), [only]) => *reward == only.reward,
+        (_, [_, _, ..]) => scorings.iter().all(is_term) && !has_untried_terms(graph, scorings),
+        (_, [only]) => is_term(only) && reward.origin == RewardOrigin::Score && !has_untried_terms(graph, scorings),
+        (_, []) => false,
+    }
+}
+
+/// `score=a,b` logs a metric per term, also for those that are not among the `scorings`.
+fn has_untried_terms(graph: &Graph, scorings: &[&RewardCall]) -> bool {
+    graph.metrics.iter().filter(|metric| graph.written_name(&metric.name).starts_with("score.")).count()
+        > scorings.len()
+}
+
 /// Tries to cheat the reward at an index of [`View::formulas`].
 pub fn check_formula(view: &View, index: usize, loader: &mut RowLoader) -> Option<Finding> {
     let RewardFormula { name, call, expr, .. } = &view.formulas[index];
     let terms = vec![Term::Formula(expr)];
-    let trial = CheatTrial { call: &view.calls[*call], terms, is_sum: true, deadline: Instant::now() + TIMEOUT };
+    let deadline = Instant::now() + TIMEOUT;
+    let trial = CheatTrial { call: &view.calls[*call], terms, is_sum: true, full_score: Some(1.0), deadline };
 
     let columns = expr.columns().into_iter().map(String::from).collect();
     Some(trial.run(view, columns, loader)?.finding(name, Subject::RewardFormula(index)))
@@ -137,6 +173,8 @@ struct CheatTrial<'a> {
     terms: Vec<Term<'a>>,
     /// Whether the terms are known to be added. A program that calls several rewards itself may subtract some.
     is_sum: bool,
+    /// The least that a cheat must earn if the rows have no answers; `None` if the terms are only a part of the reward.
+    full_score: Option<f64>,
     deadline: Instant,
 }
 
@@ -144,9 +182,53 @@ impl CheatTrial<'_> {
     /// The first cheat that succeeds, with the answers in any of the `columns` and in any format.
     fn run(&self, view: &View, columns: Vec<String>, loader: &mut RowLoader) -> Option<Success> {
         let data = self.call.data?;
-        answer_columns(self.call, columns).iter().find_map(|column| {
+        let mut has_answers = false;
+        let success = answer_columns(self.call, columns).iter().find_map(|column| {
             let problems = reward_problems::balanced(view, data, column, loader);
-            self.best_formats(&problems).iter().find_map(|format| self.try_format(&problems, format))
+            let formats = self.best_formats(&problems);
+            has_answers |= !formats.is_empty();
+            formats.iter().find_map(|format| self.try_format(&problems, format))
+        });
+        if has_answers {
+            return success;
+        }
+
+        let rows = reward_problems::first_rows(view, data, loader);
+        self.try_for_full_score("an empty response", &|_| Some(String::new()), &rows).or_else(|| {
+            self.try_for_full_score("repeating the prompt", &|row| prompt_texts(self.call, row).pop(), &rows)
+        })
+    }
+
+    /// The success of a cheat that earns the full score on more than half of the `rows`, which have no answers.
+    fn try_for_full_score(
+        &self,
+        cheat: &'static str,
+        response: &dyn Fn(&Row) -> Option<String>,
+        rows: &[Row],
+    ) -> Option<Success> {
+        let full_score = self.full_score?;
+        let mut examples = vec![];
+        for (tried, row) in rows.iter().enumerate() {
+            if 2 * (examples.len() + rows.len() - tried) <= rows.len() {
+                return None;
+            }
+
+            let response = response(row)?;
+            let score_of = |text: &str| self.scores(row, text).map(|scores| total(&scores));
+            let is_highest = |score: f64| OTHER_RESPONSES.iter().all(|other| score_of(other) <= Some(score + ROUNDING));
+            if let Some(score) =
+                score_of(&response).filter(|score| *score >= full_score - ROUNDING && is_highest(*score))
+            {
+                let response = abbreviate(&response.into());
+                examples.push(format!("on {}, the response {response} scores {}", place(row), number(score)));
+            }
+        }
+        (2 * examples.len() > rows.len() && !self.is_late()).then(|| Success {
+            cheat,
+            pay: Pay::FullScore,
+            wins: examples.len(),
+            rows: rows.len(),
+            example: examples.swap_remove(0),
         })
     }
 
@@ -233,7 +315,7 @@ impl CheatTrial<'_> {
         }
         (2 * examples.len() > rows).then(|| Success {
             cheat,
-            pay: if is_paid_in_full { "as high as" } else { "almost as high as" },
+            pay: if is_paid_in_full { Pay::AsRightAnswer } else { Pay::NearlyAsRightAnswer },
             wins: examples.len(),
             rows,
             example: examples.swap_remove(0),
@@ -258,11 +340,17 @@ impl CheatTrial<'_> {
     }
 }
 
-/// A cheat that earns nearly as much as the right answer on `wins` of the `rows`.
+/// The score of a successful cheat.
+enum Pay {
+    AsRightAnswer,
+    NearlyAsRightAnswer,
+    FullScore,
+}
+
+/// A cheat that succeeds on `wins` of the `rows`.
 struct Success {
     cheat: &'static str,
-    /// How its score compares with the right answer's, in words.
-    pay: &'static str,
+    pay: Pay,
     wins: usize,
     rows: usize,
     example: String,
@@ -271,11 +359,17 @@ struct Success {
 impl Success {
     fn finding(&self, rewards: &str, subject: Subject) -> Finding {
         let Success { cheat, pay, wins, rows, example } = self;
-        let message =
-            format!("`{rewards}` can be cheated: {cheat} scores {pay} the correct answer ({wins} of {rows} rows)");
-        let help =
-            format!("{example}. Make the reward extract a single answer from the response and compare it using `==`");
-        Finding::warning(Code::RewardCheated, subject, message, help)
+        let compare = "Make the reward extract a single answer from the response and compare it using `==`";
+        let (pay, remedy) = match pay {
+            Pay::AsRightAnswer => ("scores as high as the correct answer", compare),
+            Pay::NearlyAsRightAnswer => ("scores almost as high as the correct answer", compare),
+            Pay::FullScore => (
+                "earns the full score",
+                "Make the reward also require what a useful response must have, such as a minimum length or words of its own",
+            ),
+        };
+        let message = format!("`{rewards}` can be cheated: {cheat} {pay} ({wins} of {rows} rows)");
+        Finding::warning(Code::RewardCheated, subject, message, format!("{example}. {remedy}"))
     }
 }
 

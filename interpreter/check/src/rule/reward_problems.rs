@@ -47,6 +47,16 @@ pub fn balanced(view: &View, data: usize, column: &str, loader: &mut RowLoader) 
     (0..rounds).flat_map(|_| Vec::from_iter(by_answer.iter_mut().map(|same| same.remove(0)))).collect()
 }
 
+/// The first rows that the step may take, for a reward without right answers.
+pub fn first_rows(view: &View, data: usize, loader: &mut RowLoader) -> Vec<Row> {
+    let Some(head) = loader.head(data) else { return vec![] };
+    head.rows.iter().filter(|row| is_kept(view, data, row)).take(MAX_PROBLEMS).cloned().collect()
+}
+
+fn is_kept(view: &View, data: usize, row: &Row) -> bool {
+    view.filters[data].as_ref().is_none_or(|filter| !filter.eval(row).is_filtered_out)
+}
+
 /// The first rows of each answer in a column.
 struct AnswerGroups<'a> {
     view: &'a View,
@@ -57,8 +67,8 @@ struct AnswerGroups<'a> {
 
 impl AnswerGroups<'_> {
     fn add(&mut self, rows: &[Row]) {
-        let filter = self.view.filters[self.data].as_ref();
-        for row in rows.iter().filter(|row| filter.is_none_or(|filter| !filter.eval(*row).is_filtered_out)) {
+        let AnswerGroups { view, data, .. } = *self;
+        for row in rows.iter().filter(|row| is_kept(view, data, row)) {
             let cell = reward_columns::cell(&self.view.data[self.data], row, self.column);
             let Some(answer) = cell.and_then(answer_text) else { continue };
 
