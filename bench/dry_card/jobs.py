@@ -367,6 +367,16 @@ JOBS = {
         card="4090",
         host_memory_gb=64,
     ),
+    "evaluate-4090": plain(
+        ALGORITHMS / "grpo.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B, the shipped grpo with `--iterations 0`, 16 × 8 responses of up to 1,024 tokens",
+        params={"eval_samples": "8", "limit": "1024"},
+        card="4090",
+        host_memory_gb=64,
+        iterations=0,
+        trains=False,
+    ),
     "plain-grpo": plain(
         ALGORITHMS / "grpo.rlhf",
         {"base": "Qwen3-8B"},

@@ -28,6 +28,16 @@ pub struct Request<'a> {
     pub load: &'a dyn Fn(&str) -> Option<String>,
 }
 
+/// The use of a compiled program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Purpose {
+    /// The step and the evaluations run.
+    #[default]
+    Training,
+    /// Only the evaluations run, as with `--iterations 0`. [`lint`] removes the step.
+    Evaluation,
+}
+
 /// The result of a compilation.
 pub struct Compiled {
     /// Every text that spans refer to.
@@ -54,6 +64,7 @@ pub struct Compiled {
     pub task: Option<FileId>,
     /// The texts of all its tasks.
     pub tasks: Vec<FileId>,
+    pub purpose: Purpose,
 }
 
 /// Checks a program and lowers it. The result is deterministic, and no text makes it panic.
@@ -64,7 +75,12 @@ pub fn compile(request: &Request) -> Compiled {
 
 /// The first half of [`compile`]: a graph that tells the program's params and inputs, but is not ready to run.
 pub fn lower(request: &Request) -> Compiled {
-    lower_without(request, None)
+    lower_for(request, Purpose::Training)
+}
+
+/// [`lower`] for any purpose.
+pub fn lower_for(request: &Request, purpose: Purpose) -> Compiled {
+    lower_without(request, purpose, None)
 }
 
 /// The second half of [`compile`]. `given` names the overrides that the user has written, which must have an effect.
@@ -72,9 +88,13 @@ pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compil
     let mut diagnostics = std::mem::take(&mut compiled.diagnostics);
     diagnostics.extend(crate::lint::ineffective_overrides(&compiled, request, given));
 
-    let Compiled { graph, sources, file, libraries, tasks, .. } = &mut compiled;
+    let Compiled { graph, sources, file, libraries, tasks, purpose, .. } = &mut compiled;
     if let Some(graph) = graph {
         diagnostics.extend(crate::lint::record_rewards(graph, sources));
+        graph.drop_watched_sources();
+        if *purpose == Purpose::Evaluation {
+            crate::sema::remove_step::remove_step(graph);
+        }
         diagnostics.extend(crate::lint::check(graph, sources));
         crate::sema::unscored::add_masks(graph);
         crate::sema::loss_terms::add_terms(graph, sources);
@@ -85,7 +105,10 @@ pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compil
         diagnostics = crate::lint::allow(file, sources, diagnostics);
     }
     // An `allow` in a task is never reported as useless, since another algorithm may need it.
-    diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().is_none_or(|span| !tasks.contains(&span.file)));
+    // One in the program may be needed for its step.
+    let may_be_needed =
+        |d: &Diagnostic| *purpose == Purpose::Evaluation || d.span().is_some_and(|span| tasks.contains(&span.file));
+    diagnostics.retain(|d| d.code != Code::UselessAllow || !may_be_needed(d));
 
     if diagnostics.iter().any(|d| d.level == Level::Error) {
         *graph = None;
@@ -95,8 +118,9 @@ pub fn lint(mut compiled: Compiled, request: &Request, given: &[&str]) -> Compil
 }
 
 /// [`lower`] without the override `omitted`. Its text stays among the sources, so that all spans stay the same.
-pub(crate) fn lower_without(request: &Request, omitted: Option<&str>) -> Compiled {
+pub(crate) fn lower_without(request: &Request, purpose: Purpose, omitted: Option<&str>) -> Compiled {
     let mut sema = Sema::new(stem(request.name), request.load);
+    sema.purpose = purpose;
     sema.add_module(request.name, request.text);
     sema.add_prelude();
     sema.add_overrides(request.overrides);
@@ -141,6 +165,7 @@ pub(crate) fn lower_without(request: &Request, omitted: Option<&str>) -> Compile
         replaceable,
         task,
         tasks,
+        purpose,
     }
 }
 

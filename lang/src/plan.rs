@@ -45,7 +45,7 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
         at.is_some_and(|s| place_spans.iter().any(|i| i.file == s.file && i.lo <= s.lo && s.hi <= i.hi))
     };
     let mut diagnostics = std::mem::take(&mut sema.diagnostics);
-    let place = sema.graph.place.take();
+    let place = sema.graph.place.take().map(|place| graph.without_removed_calls(&place));
     if place_spans.is_empty() && diagnostics.is_empty() {
         let file_start = Span::new(file.id, 0, request.text.len().min(1));
         diagnostics.push(

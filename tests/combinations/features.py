@@ -107,7 +107,7 @@ FEATURES = {
     # The rows and a part of the reward are in a task's file. The command line adds a weighted reward and sets an option.
     "task": Feature(0.3),
     # `task=` names two tasks. The value is their `mix=`.
-    "mixture": Feature(0.5, ["joined", "joined", "5,1"]),
+    "mixture": Feature(0.5, ["joined", "1,0", "5,1"]),
     # The task has the prompt and its settings, and the program adds a hint that depends on the row.
     "hint": Feature(0.6),
     # The advantage also reads each reward of the task's score, and the reward of each turn.

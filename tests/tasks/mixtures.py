@@ -366,8 +366,8 @@ class Refusals(Tasks):
             'data rows = jsonl("game/rows.jsonl") { word: text }\nfn prompt() = chat(word)\n'
         )
         for words, expected in [
-            ([MIXED, "mix=1"], "one positive number for each of the 2 tasks"),
-            ([MIXED, "mix=1,0"], "one positive number"),
+            ([MIXED, "mix=1"], "one share for each of the 2 tasks"),
+            ([MIXED, "mix=0,0"], "at least one share is above 0"),
             (["mix=1,1"], "shares of several tasks"),
             (["task=sums,sums"], "the name `sums` is taken"),
             (["task=sums,gues"], "a similar one: `guess`"),

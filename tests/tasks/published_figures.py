@@ -59,7 +59,7 @@ class Samples(Benchmarks):
         words = [*CHECKSUM, "held=held.jsonl", "measure=reward.py:is_right", "eval_samples=6", "held_rows=7"]
         run = self.train(*words, "eval_temperature=0.7", "--iterations=0", "--ranks=2")
         [logged] = run.evals
-        _, of_scores = run.diagnostics
+        [of_scores] = run.diagnostics
         self.assertIn("`held_reward` is not always 0 or 1", of_scores["message"])
         rights = grouped(run.eval_rows, "row", "held_measure").values()
         scores = grouped(run.eval_rows, "row", "held_reward").values()
@@ -155,7 +155,7 @@ eval every 1 over held[H] {
         words = ["score=reward.py:is_right", "held=aime.jsonl,held.jsonl", "eval_temperature=1", "--iterations=0"]
         run = self.train(*TASK, *words)
         self.assertEqual([name for name in run.evals[0] if "@3" in name], ["sources/aime/held_reward.pass@3"])
-        self.assertEqual([found["code"] for found in run.diagnostics], ["M124"])
+        self.assertEqual(run.diagnostics, [])
 
     def test_samples_of_a_greedy_evaluation_are_named(self):
         output = succeed("check", *CHECKSUM, "held=held.jsonl", "eval_samples=4", "eval_temperature=0")

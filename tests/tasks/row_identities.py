@@ -198,13 +198,13 @@ class Preparation(Scene):
         words = ["sft", *SMALL, "demos=rows.jsonl", "held=held.jsonl", "truncate_long=true"]
         self.assertIn("at least 1 of 5 held-out rows", succeed("check", *words))
 
-        self.assertIn("the first is row 701", command("run", *words, "--iterations=0")[1])
-        output = succeed("run", *words, "skip_long=true", "--iterations=0")
+        self.assertIn("the first is row 701", command("run", *words, "--iterations=1")[1])
+        output = succeed("run", *words, "skip_long=true", "--iterations=1")
         self.assertIn("left out: 1 row ", output)
         self.assertNotIn("prompt is empty", output)
 
         write_rows("rows.jsonl", rows[:700] + rows[701:])
-        output = succeed("run", *words, "--iterations=0")
+        output = succeed("run", *words, "--iterations=1")
         self.assertEqual(re.findall(r"left out: \d rows?", output), ["left out: 4 rows"])
 
     def test_shared_greeting_does_not_distort_the_share(self):

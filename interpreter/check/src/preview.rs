@@ -112,7 +112,7 @@ pub(crate) fn compute(
             rows_held_out: 0,
         });
 
-        let step_encoders = || encoders.iter().filter(|encoder| encoder.call.scope == Scope::Step);
+        let step_encoders = || encoders.iter().filter(|encoder| graph.is_timed(encoder.call.scope));
         let is_usable = |row: &&Row| {
             step_encoders().all(|encoder| encoder.example(row).kept_tokens(encoder).is_none_or(|kept| kept.is_ok()))
         };

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_data::Extent;
 use rlhf_image::tokens::SequenceImages;
-use rlhf_lang::graph::{Graph, Mixture, Scope};
+use rlhf_lang::graph::{Graph, Mixture};
 use rlhf_plan::prefixes::BLOCK;
 use rlhf_plan::tower::PromptImages;
 use serde::Serialize;
@@ -29,7 +29,8 @@ pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
 /// The share of each graph of [`Graph::by_task`] in a batch. Without `mix=`, the tasks are taken to be of the same size.
 pub(crate) fn task_shares(graph: &Graph) -> Vec<f64> {
     let count = graph.mixed_tasks().len().max(1);
-    graph.mixture.as_ref().and_then(Mixture::shares).unwrap_or_else(|| vec![1.0 / count as f64; count])
+    let shares = graph.mixture.as_ref().and_then(Mixture::shares).filter(|_| !graph.only_evaluates());
+    shares.unwrap_or_else(|| vec![1.0 / count as f64; count])
 }
 
 /// The tokens with which all of those prompts begin, in whole blocks; 0 if that is unknown, and in a mixture.
@@ -70,7 +71,7 @@ fn measure<T: Clone + Serialize + DeserializeOwned>(
 ) -> Option<T> {
     let view = View::of(graph, folder);
     let calls = view.calls.iter().enumerate();
-    let mut step_calls = calls.filter(|(_, call)| call.scope == Scope::Step);
+    let mut step_calls = calls.filter(|(_, call)| graph.is_timed(call.scope));
     step_calls.find_map(|(index, call)| {
         let data = &graph.data[call.prompt.as_ref()?.data()?];
         let source = call.tokenizer.as_ref()?;

@@ -145,6 +145,9 @@ pub struct Check {
     /// Dtype of the models that declare none, in the estimates for a cluster [default: f32 on CPUs, bf16 on GPUs]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
+    /// With 0, check a run that only evaluates, which needs no training rows and no optimizer
+    #[arg(long, value_name = "N")]
+    pub iterations: Option<usize>,
     /// Check every row of the data instead of the first 256
     #[arg(long)]
     pub all_rows: bool,
@@ -288,6 +291,9 @@ pub struct PlanFor {
     /// A plan to estimate instead of searching. `--ranks` alone sets the number of ranks on this machine
     #[command(flatten)]
     pub plan: Plan,
+    /// With 0, plan a run that only evaluates, which needs no training rows and no optimizer
+    #[arg(long, value_name = "N")]
+    pub iterations: Option<usize>,
     /// Assumed prompt length in tokens [default: the data's mean, and for the memory of GPUs its longest row]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub prompt_tokens: Option<u32>,

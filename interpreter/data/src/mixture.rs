@@ -27,7 +27,8 @@ impl Table {
     pub fn joined(graph: &Graph, mixture: &Mixture, tables: &[Table]) -> Table {
         let mut tasks: Vec<TaskRows> = vec![];
         for task in &mixture.tasks {
-            let table = tables[task.rows.0 as usize].clone();
+            let own = &tables[task.rows.0 as usize];
+            let table = if task.is_watched() { own.without_rows() } else { own.clone() };
             let first = tasks.last().map_or(0, |earlier| earlier.rows.end);
             let rows = first..first + table.rows();
             tasks.push(TaskRows { name: task.name.as_str().into(), rows, columns: task.columns.clone(), table });
@@ -46,6 +47,10 @@ impl Table {
             split: None,
             tasks,
         }
+    }
+
+    fn without_rows(&self) -> Table {
+        Table { parts: vec![], digests: Arc::default(), identities: Arc::default(), ..self.clone() }
     }
 
     /// The rows of each task; empty unless this table joins several.

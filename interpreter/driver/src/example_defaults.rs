@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::files;
 use rlhf_data::Extent;
-use rlhf_lang::compile::Compiled;
+use rlhf_lang::compile::{Compiled, Purpose};
 use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Const, Data, Elem, Graph, NO_DATA, Param, Reward, RewardSource, Scope};
 use rlhf_lang::source::FileId;
@@ -16,7 +16,6 @@ use crate::program::{self, Overrides};
 /// example would stand among those of the user's own.
 pub fn disabled_rows(graph: &Graph, folder: &Path) -> Overrides {
     let trained = Vec::from_iter(graph.loads(Scope::Step).map(|(data, ..)| &graph.data[data.0 as usize]));
-    let names_rows = |source: &str| source != NO_DATA && source.parse::<f64>().is_err();
     let mut sources = graph.params.iter().filter(|param| param.ty == "data").filter_map(Param::source);
     if !sources.any(names_rows) {
         return vec![];
@@ -38,20 +37,29 @@ pub fn labelled_rows(graph: &Graph, folder: &Path) -> Option<(String, String)> {
     let held =
         graph.data.iter().find(|data| data.name == "held" && expects_pairs(data) && is_replaced(graph, "held"))?;
 
-    let has_first_row = |data: &Data| {
-        let rows = rlhf_data::read_files(&rlhf_data::data_files(data, folder).ok()?, Extent::First(1)).ok()?.rows;
-        let row = rows.first()?;
-        Some(data.columns.iter().all(|column| rlhf_data::problem(data, column, row).is_none()))
-    };
+    let has_first_row = |data: &Data| has_declared_columns(data, folder);
     let is_labelled = !has_first_row(held)? && has_first_row(&Data { columns: columns.clone(), ..held.clone() })?;
     is_labelled.then(|| ("held.label".into(), label.source.clone()))
 }
 
+/// Whether the value of an override of a dataset names files, and is no share.
+pub fn names_rows(source: &str) -> bool {
+    source != NO_DATA && source.parse::<f64>().is_err()
+}
+
+/// Whether the first row of a dataset has all its columns; `None` if that row cannot be read.
+pub fn has_declared_columns(data: &Data, folder: &Path) -> Option<bool> {
+    let rows = rlhf_data::read_files(&rlhf_data::data_files(data, folder).ok()?, Extent::First(1)).ok()?.rows;
+    let row = rows.first()?;
+    Some(data.columns.iter().all(|column| rlhf_data::problem(data, column, row).is_none()))
+}
+
 /// Warns (D313) if the user's prompts are scored by the example rows' reward, because the run names no other.
-pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
+pub fn example_reward(graph: &Graph, purpose: Purpose) -> Option<Diagnostic> {
     let is_example =
         |reward: &Reward| matches!(&reward.source, RewardSource::Python { file, .. } if file == "envs/last_number.py");
-    let prompts = graph.params.iter().find(|param| param.name == "prompts" && param.source().is_some())?;
+    let is_scored = |name: &str| name == "prompts" || (name == "held" && purpose == Purpose::Evaluation);
+    let prompts = graph.params.iter().find(|param| is_scored(&param.name) && param.source().is_some())?;
     if !graph.rewards.iter().any(is_example) || is_replaced(graph, "score") {
         return None;
     }

@@ -20,6 +20,7 @@
 mod caller_terms;
 mod check;
 mod error;
+mod evaluation;
 mod example_defaults;
 mod examples;
 mod guessed_secrets;

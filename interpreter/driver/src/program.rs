@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::files::{nearest, within};
 use rlhf_base::{disk, secrets};
-use rlhf_lang::compile::{self, Compiled, Request};
+use rlhf_lang::compile::{self, Compiled, Purpose, Request};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Const, Graph};
 use rlhf_lang::source::{Sources, is_shipped_library};
@@ -15,7 +15,7 @@ use crate::params::{Origin, Params};
 use crate::paths::PathResolver;
 use crate::run::parent::prompts;
 use crate::{Error, Result};
-use crate::{caller_terms, example_defaults, model_settings, python_objects, shipped_data};
+use crate::{caller_terms, evaluation, example_defaults, model_settings, python_objects, shipped_data};
 
 /// Names of params with the values that override their defaults, written as on a command line.
 pub type Overrides = Vec<(String, String)>;
@@ -49,6 +49,7 @@ pub struct Program {
     pub(crate) inherited: BTreeMap<String, PathBuf>,
     /// The run whose prompting a branch continues.
     pub(crate) branched_from: Option<PathBuf>,
+    pub(crate) purpose: Purpose,
 }
 
 impl Program {
@@ -97,6 +98,7 @@ impl Program {
             is_stored: false,
             inherited: BTreeMap::new(),
             branched_from: None,
+            purpose: Purpose::Training,
         }
     }
 
@@ -104,6 +106,12 @@ impl Program {
     pub fn with_param(mut self, name: &str, value: impl ToString) -> Program {
         self.set_param(name, value.to_string());
         self
+    }
+
+    /// The program of a new run that stops after so many `iterations`, for [`check()`](crate::check()) and
+    /// [`plan()`](crate::plan()). With 0 it has only its evaluations, and needs no training rows and no optimizer.
+    pub fn for_iterations(self, iterations: Option<usize>) -> Program {
+        Program { purpose: if iterations == Some(0) { Purpose::Evaluation } else { Purpose::Training }, ..self }
     }
 
     /// Overrides the params that a TOML file sets, as `--params` does. Later calls of this and of [`Program::with_param`] win.
@@ -169,7 +177,7 @@ impl Program {
             let mut paths = PathResolver::new(self);
             let (overrides, mut lowered) = self.lower(request, &mut paths, inherited);
             if let (Some(graph), Some(_)) = (&lowered.graph, lowered.task) {
-                lowered.diagnostics.extend(example_defaults::example_reward(graph));
+                lowered.diagnostics.extend(example_defaults::example_reward(graph, self.purpose));
             }
             paths.finish(&mut lowered);
             (overrides, lowered)
@@ -189,6 +197,9 @@ impl Program {
         let mut compiled = compile::lint(lowered, &Request { overrides: &overrides, ..request }, &given);
         compiled.graph = compiled.graph.take().map(|graph| self.with_objects(graph));
         self.learn_secrets(&compiled);
+        if let Some(graph) = compiled.graph.as_ref().filter(|graph| graph.only_evaluates()) {
+            compiled.diagnostics.extend(evaluation::review(graph));
+        }
 
         // These errors concern how a run begins. They leave the graph in place, so that `--continue` can compare it.
         if let Some(graph) = compiled.graph.as_ref().filter(|_| !self.is_stored) {
@@ -213,7 +224,7 @@ impl Program {
     /// that follow from the data and the models. Each of these needs a graph, which is lowered again only if they change it.
     /// The `inherited` settings come from an earlier run.
     fn lower(&self, request: Request, paths: &mut PathResolver, inherited: &Overrides) -> (Overrides, Compiled) {
-        let lower = |overrides: &Overrides| compile::lower(&Request { overrides, ..request });
+        let lower = |overrides: &Overrides| compile::lower_for(&Request { overrides, ..request }, self.purpose);
         let mut overrides = self.params.clone();
         if self.is_stored {
             return (overrides, lower(&self.params));
@@ -225,6 +236,10 @@ impl Program {
         paths.resolve_params(&mut lowered, &mut overrides);
         if overrides != written {
             lowered = lower(&overrides);
+        }
+
+        if let Some(of_prompts) = evaluation::on_generic_task(self, &lowered, &overrides, lower) {
+            (overrides, lowered) = of_prompts;
         }
 
         let Some(graph) = &lowered.graph else { return (overrides, lowered) };

@@ -68,16 +68,37 @@ impl EvalRow {
 /// Without a `problem_id`, a prompt that over a quarter of the rows have is only an opening, as of a chat. Its rows are
 /// told apart by their cells.
 pub fn by_prompt(rows: &[&EvalRow]) -> Vec<Vec<usize>> {
-    let mut counts = HashMap::<u32, usize>::new();
-    rows.iter().for_each(|row| *counts.entry(row.prompt_id).or_default() += 1);
-
-    let mut groups = IndexMap::<_, Vec<usize>>::new();
-    for (position, row) in rows.iter().enumerate() {
-        let is_opening = 4 * counts[&row.prompt_id] > rows.len();
-        let cells = is_opening.then(|| row.row_id.unwrap_or(position as u32));
-        groups.entry((row.prompt_id, row.problem_id.or(cells))).or_default().push(position);
+    let ids = |row: &&EvalRow| PromptIds { prompt: row.prompt_id, problem: row.problem_id, row: row.row_id };
+    let mut groups: Vec<Vec<usize>> = vec![];
+    for (position, number) in prompt_numbers(rows.iter().map(ids)).into_iter().enumerate() {
+        groups.resize_with(groups.len().max(number + 1), Vec::new);
+        groups[number].push(position);
     }
-    groups.into_values().collect()
+    groups
+}
+
+/// The fields of an [`EvalRow`] by which [`by_prompt`] groups.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PromptIds {
+    pub prompt: u32,
+    pub problem: Option<u32>,
+    pub row: Option<u32>,
+}
+
+/// The index of each row's group in [`by_prompt`].
+pub fn prompt_numbers(rows: impl ExactSizeIterator<Item = PromptIds> + Clone) -> Vec<usize> {
+    let total = rows.len();
+    let mut counts = HashMap::<u32, u32>::new();
+    rows.clone().for_each(|ids| *counts.entry(ids.prompt).or_default() += 1);
+
+    let mut numbers = HashMap::new();
+    let number = |(position, ids): (usize, PromptIds)| {
+        let is_opening = 4 * counts[&ids.prompt] as usize > total;
+        let cells = is_opening.then(|| ids.row.unwrap_or(position as u32));
+        let next = numbers.len() as u32;
+        *numbers.entry((ids.prompt, ids.problem.or(cells))).or_insert(next) as usize
+    };
+    rows.enumerate().map(number).collect()
 }
 
 /// The standard error of a sum of independent `deviations` that add up to 0; `None` for a single one.

@@ -47,6 +47,10 @@ pub const METRICS: &str = "metrics.jsonl";
 pub const PARENT_METRICS: &str = "parent-metrics.jsonl";
 /// File in a run directory with the logged responses.
 pub const SAMPLES: &str = "samples.jsonl";
+/// File in the directory of a run that only evaluates, with every sampled response as a row for `sft`.
+pub const RESPONSES: &str = "responses.jsonl";
+/// File beside [`RESPONSES`] with the best and the worst response to each prompt, as a row for `dpo`.
+pub const PAIRS: &str = "pairs.jsonl";
 /// File in a run directory with its warnings and errors.
 pub const DIAGNOSTICS: &str = "diagnostics.jsonl";
 

@@ -71,6 +71,8 @@ pub struct Sizes {
     pub cached_sequences: f64,
     /// Maximum shards of a resume state that hold open responses and pools. Every rank reads all of these shards.
     pub response_shards: usize,
+    /// Responses that a run without a step holds at a time.
+    pub evaluation_batch: usize,
 }
 
 const REAL: Sizes = Sizes {
@@ -104,6 +106,7 @@ const REAL: Sizes = Sizes {
     page: None,
     cached_sequences: f64::INFINITY,
     response_shards: 32,
+    evaluation_batch: rlhf_graph::EVALUATION_BATCH,
 };
 
 const SMALL: Sizes = Sizes {
@@ -137,6 +140,7 @@ const SMALL: Sizes = Sizes {
     page: Some(2),
     cached_sequences: 1.5,
     response_shards: 1,
+    evaluation_batch: 5,
 };
 
 /// The sizes of this process.

@@ -40,9 +40,11 @@ pub struct RowReading {
     pub order: RowOrder,
 }
 
-/// The name and the share of each task that a dataset joins; empty unless it is that of a mixture with `mix=`.
+/// The name and the share of each task that a dataset joins; empty unless it is that of a mixture with `mix=`. If only one task is
+/// trained, it is empty too, so that the rows come in the same order as without the watched tasks.
 pub fn task_shares(graph: &Graph, data: DataId) -> Vec<(String, f64)> {
-    let tasks = graph.mixture.iter().filter(|mixture| mixture.data == data).flat_map(|mixture| &mixture.tasks);
+    let is_joined = graph.mixture.as_ref().is_some_and(|mixture| mixture.data == data);
+    let tasks = graph.trained_tasks().filter(|_| is_joined && graph.trained_tasks().count() > 1);
     tasks.filter_map(|task| Some((task.name.clone(), task.share?))).collect()
 }
 

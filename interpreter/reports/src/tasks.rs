@@ -34,6 +34,11 @@ pub(crate) fn all(facts: &MetricFacts) -> impl Iterator<Item = Option<&str>> {
     facts.tasks.iter().map(|task| Some(task.as_str())).chain([None])
 }
 
+/// [`all`] without the watched tasks.
+pub(crate) fn trained(facts: &MetricFacts) -> impl Iterator<Item = Option<&str>> {
+    all(facts).filter(|task| facts.watched_tasks.iter().all(|watched| Some(watched.as_str()) != *task))
+}
+
 /// The task of a metric, a call or a dataset, and its name within that task.
 pub(crate) fn split<'f, 'n>(facts: &'f MetricFacts, name: &'n str) -> (Option<&'f str>, &'n str) {
     let own = facts.tasks.iter().find_map(|task| Some((Some(task.as_str()), name_in_task(task, name)?)));

@@ -23,7 +23,7 @@ macro_rules! formats {
             /// A `.txt` file that replaces a source, with one row per line.
             #[serde(rename = "txt")]
             Lines,
-            /// The training rows of several tasks; see [`super::Mixture`].
+            /// No source: the training rows of several tasks (see [`super::Mixture`]), or a dataset that the run does not read.
             #[serde(rename = "mixture")]
             Mixture,
         }

@@ -25,6 +25,7 @@ pub mod numbers;
 mod op_properties;
 mod place;
 mod pool;
+mod removed_step;
 mod reward_columns;
 mod reward_record;
 mod rollout;
@@ -60,6 +61,7 @@ pub use node::{
 pub use op_properties::ReduceProperties;
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
 pub use pool::{Append, Pool, PoolColumn, Priority};
+pub use removed_step::{EVALUATION_BATCH, RemovedStep};
 pub use reward_columns::RewardColumns;
 pub use reward_record::{RewardOrigin, RewardRecord, RolloutReward, Scorer};
 pub use rollout::Rollout;
@@ -146,6 +148,9 @@ pub struct Graph {
     /// Present if the run has several tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mixture: Option<Mixture>,
+    /// Present if the run only evaluates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removed_step: Option<RemovedStep>,
 }
 
 /// Dynamic sampling: `rows D = B where …, limit: 8, rounds: 4`.
@@ -331,7 +336,7 @@ pub struct Data {
 }
 
 impl Data {
-    /// Whether its rows are read from a source of its own, unlike those of a pool or a mixture.
+    /// Whether its rows are read from a source of its own, unlike those of a pool, a mixture or a dataset that the run does not read.
     pub fn has_source(&self) -> bool {
         self.pool.is_none() && self.format != DataFormat::Mixture
     }

@@ -31,6 +31,8 @@ pub struct MetricFacts {
     pub of_trained_head: Vec<String>,
     /// The tasks of a mixture, with whose names the names of their metrics begin.
     pub tasks: Vec<String>,
+    /// Those of them that are evaluated and never trained.
+    pub watched_tasks: Vec<String>,
 }
 
 impl MetricFacts {
@@ -47,9 +49,18 @@ impl MetricFacts {
         MetricFacts {
             step_rewards: rewards_in(Scope::Step).collect(),
             eval_rewards: (0..graph.evals.len() as u32).map(Scope::Eval).flat_map(rewards_in).collect(),
-            relative_to_start: evaluated(is_relative_to_start),
+            relative_to_start: match &graph.removed_step {
+                Some(removed) => removed.relative_to_start.clone(),
+                None => evaluated(is_relative_to_start),
+            },
             of_trained_head: evaluated(reads_trained_head),
             tasks: graph.mixed_tasks().iter().map(|task| task.name.clone()).collect(),
+            watched_tasks: graph
+                .mixed_tasks()
+                .iter()
+                .filter(|task| task.is_watched())
+                .map(|task| task.name.clone())
+                .collect(),
         }
     }
 
@@ -83,9 +94,10 @@ fn is_relative_to_start(graph: &Graph, metric: &Metric) -> bool {
 }
 
 fn reads_trained_head(graph: &Graph, metric: &Metric) -> bool {
-    passes_over_given_responses(graph, metric)
-        .iter()
-        .any(|pass| graph.changes(pass.model) && pass.outputs.iter().any(|(output, _)| *output == ForwardOutput::Score))
+    passes_over_given_responses(graph, metric).iter().any(|pass| {
+        graph.is_written_as_trained(pass.model)
+            && pass.outputs.iter().any(|(output, _)| *output == ForwardOutput::Score)
+    })
 }
 
 /// The forward passes that a metric reads; none if it reads anything about a sampled response.

@@ -4,6 +4,8 @@
 //! one further dataset, which has no files: the training rows of all tasks, one task after another. Its first column is the name of
 //! each row's task, and the columns of all tasks follow. A row has blank cells in the columns of the other tasks. Every expression
 //! that differs between the tasks is an `if` on the first column.
+//!
+//! A task with a share of 0 is *watched*. It has evaluations, but no rows in the joined dataset and no part in the step.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -37,6 +39,13 @@ pub struct MixedTask {
     pub evals: Range<usize>,
 }
 
+impl MixedTask {
+    /// Whether it is evaluated and never trained.
+    pub fn is_watched(&self) -> bool {
+        self.share == Some(0.0)
+    }
+}
+
 impl Mixture {
     /// The index of the joined dataset's column that names the task of each row.
     pub const TASK_COLUMN: usize = 0;
@@ -61,6 +70,19 @@ impl Graph {
     /// The tasks of a mixture; none in any other run.
     pub fn mixed_tasks(&self) -> &[MixedTask] {
         self.mixture.as_ref().map_or(&[], |mixture| &mixture.tasks)
+    }
+
+    /// Those whose rows the step reads.
+    pub fn trained_tasks(&self) -> impl Iterator<Item = &MixedTask> + Clone {
+        self.mixed_tasks().iter().filter(|task| !task.is_watched())
+    }
+
+    /// Removes the sources of the watched tasks' training rows.
+    pub fn drop_watched_sources(&mut self) {
+        let watched = self.mixed_tasks().iter().filter(|task| task.is_watched());
+        Vec::from_iter(watched.map(|task| task.data.clone()))
+            .into_iter()
+            .for_each(|data| self.drop_unread_sources(data));
     }
 
     /// A metric's name as the program or the task writes it.
@@ -94,7 +116,8 @@ impl Graph {
             let node = self.dag.node(id);
             let is_other_evaluation = matches!(node.scope, Scope::Eval(index)
                 if others.iter().any(|other| other.evals.contains(&(index as usize))));
-            if !is_other_evaluation && let Some(kind) = graph.call_of_task(&node.kind, mixture, task) {
+            let is_of_others = is_other_evaluation || (node.scope == Scope::Step && task.is_watched());
+            if !is_of_others && let Some(kind) = graph.call_of_task(&node.kind, mixture, task) {
                 ids.insert(id, graph.dag.add(Node { kind, ..node.clone() }));
             }
         }
@@ -102,6 +125,10 @@ impl Graph {
             if let (Some(from), Some(to)) = (ids.get(&from), ids.get(&to)) {
                 graph.dag.connect(*from, *to, edge.clone());
             }
+        }
+        if task.is_watched() {
+            graph.metrics.clear();
+            graph.drop_unread_sources(0..graph.data.len());
         }
         graph
     }

@@ -197,6 +197,21 @@ impl NodeKind {
         }
     }
 
+    /// The model that the node samples from, runs or trains; `None` for a reward or a served model.
+    pub fn model(&self) -> Option<ModelId> {
+        match self {
+            NodeKind::Generate { model, .. } => Some(*model),
+            NodeKind::Forward(forward) => Some(forward.model),
+            NodeKind::Train(train) => Some(train.model),
+            _ => None,
+        }
+    }
+
+    /// Whether a plan places the node: it calls a model, an external reward or a served model.
+    pub fn is_placed(&self) -> bool {
+        self.model().is_some() || matches!(self, NodeKind::Reward { .. } | NodeKind::Served(_))
+    }
+
     /// The models that play roles of a `generate` node's agent, other than the node's primary model.
     pub fn other_models(&self) -> BTreeSet<ModelId> {
         match self {

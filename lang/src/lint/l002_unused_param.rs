@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::analysis::{Analysis, Logp};
-use crate::compile::{Compiled, Request, lower, lower_without};
+use crate::compile::{Compiled, Request, lower_for, lower_without};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Const, Expr, ExprRef, Graph, NodeKind, Op, Param, Sampling, Scope, Stale};
 use crate::overrides::Override;
@@ -17,6 +17,7 @@ pub(crate) fn check(compiled: &Compiled, request: &Request, given: &[&str]) -> V
     if given.is_empty() || compiled.graph.is_none() || !has_settings {
         return vec![];
     }
+    let lower = |request: &Request| lower_for(request, compiled.purpose);
     // The caller may have resolved the paths in its own graph.
     let Some(digest) = GraphDigest::of(&lower(request)) else { return vec![] };
 
@@ -35,7 +36,7 @@ pub(crate) fn check(compiled: &Compiled, request: &Request, given: &[&str]) -> V
         }
 
         let is_same = |other: &GraphDigest| other.without_idle_clips == digest.without_idle_clips;
-        if !is_same(&changed) || !is_same(&GraphDigest::of(&lower_without(request, Some(name)))?) {
+        if !is_same(&changed) || !is_same(&GraphDigest::of(&lower_without(request, compiled.purpose, Some(name)))?) {
             return None;
         }
         let help = match setting.and_then(Setting::requirement) {

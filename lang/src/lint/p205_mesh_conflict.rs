@@ -5,7 +5,8 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeId, NodeKind, Placed, WrittenPlan};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let place = analysis.graph.place.as_ref();
+    // Without the step, devices may be idle that the plan has for training.
+    let place = analysis.graph.place.as_ref().filter(|_| !analysis.graph.only_evaluates());
     place.map_or(vec![], |place| conflicts(analysis, place))
 }
 

@@ -5,6 +5,10 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Placed, Setting};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    // The lines may be written for the calls of the removed step.
+    if analysis.graph.only_evaluates() {
+        return vec![];
+    }
     let dag = &analysis.graph.dag;
     let kind = |call: &Placed| {
         let mut nodes = dag.order().map(|id| dag.node(id));

@@ -18,6 +18,7 @@ pub(crate) mod task;
 
 use std::collections::BTreeSet;
 
+use crate::compile::Purpose;
 use crate::diag::{Code, Diagnostic, Level};
 use crate::expression::IndexedAxis;
 use crate::facts::Facts;
@@ -27,7 +28,7 @@ use crate::graph::{
 use crate::overrides::Override;
 use crate::source::{FileId, Sources, Span};
 
-pub(crate) use draft::{Draft, finish, loss_terms, unscored};
+pub(crate) use draft::{Draft, finish, loss_terms, remove_step, unscored};
 pub(crate) use names::imports::Def;
 pub(crate) use names::modules::Modules;
 pub(crate) use names::scope::{Env, LocalKind};
@@ -200,6 +201,7 @@ pub(crate) struct Sema<'a> {
     pub mixing: Option<task::mixture::Mixing>,
     /// Whether the task could not be loaded, so that an unknown override may be one of its params.
     pub task_failed_to_load: bool,
+    pub purpose: Purpose,
 }
 
 impl<'a> Sema<'a> {
@@ -230,6 +232,7 @@ impl<'a> Sema<'a> {
             task: None,
             mixing: None,
             task_failed_to_load: false,
+            purpose: Purpose::Training,
         }
     }
 
@@ -385,6 +388,7 @@ fn empty_graph(name: &str) -> Graph {
         reward_record: Default::default(),
         imports: vec![],
         mixture: None,
+        removed_step: None,
     }
 }
 

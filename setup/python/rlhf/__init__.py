@@ -27,10 +27,14 @@ __all__ = [
 ]  # fmt: skip
 
 
-def check(program: StrPath, /, *, params: Params = NONE, options: Arguments = NONE, **more: object) -> list[Diagnostic]:
+def check(
+    program: StrPath, /, *, iterations: int | None = None, params: Params = NONE, options: Arguments = NONE,
+    **more: object,
+) -> list[Diagnostic]:  # fmt: skip
     """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
     with closing(Objects()) as objects:
-        process = capture(objects.command("check", {**options, "format": "json"}, program, params, more))
+        flags = {"iterations": iterations, **options, "format": "json"}
+        process = capture(objects.command("check", flags, program, params, more))
     _show_untested(process.stderr)
 
     lines = map(json.loads, process.stdout.splitlines())
@@ -54,13 +58,21 @@ def show_rows(program: StrPath, count: int = 1, /, *, params: Params = NONE, **m
 def plan(
     program: StrPath, /, *, on: StrPath | None = None, layout: str | None = None,
     params: Params = NONE, options: Arguments = NONE, like: StrPath | None = None,
-    dtype: str | None = None, **more: object,
+    dtype: str | None = None, iterations: int | None = None, **more: object,
 ) -> Plan:  # fmt: skip
     """Searches for the fastest plan on a cluster such as `"2x8:h100-80g"`, or estimates a given `layout`.
 
-    `like` is a run directory whose prompt and response lengths are assumed.
+    `like` is a run directory whose prompt and response lengths are assumed. `iterations=0` plans only the evaluations.
     """
-    flags = {"on": on, "layout": layout, "like": like, "dtype": dtype, **options, "json": True}
+    flags = {
+        "on": on,
+        "layout": layout,
+        "like": like,
+        "dtype": dtype,
+        "iterations": iterations,
+        **options,
+        "json": True,
+    }
     with closing(Objects()) as objects:
         process = capture(objects.command("plan", flags, program, params, more))
     _show_untested(process.stderr)

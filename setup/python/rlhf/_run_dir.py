@@ -64,6 +64,14 @@ class RunDir:
         """A row per logged response: `iteration`, `prompt`, `response`, `reward` and so on."""
         return list(self._lines("samples.jsonl"))
 
+    def responses(self) -> Iterator[Row]:
+        """Every response of a run with `iterations=0`, as a row for `sft`: `prompt`, `completion`, `reward` and so on."""
+        return self._lines("responses.jsonl")
+
+    def pairs(self) -> Iterator[Row]:
+        """The best and the worst response to each prompt of such a run, as a row for `dpo`."""
+        return self._lines("pairs.jsonl")
+
     @property
     def batches(self) -> list[Batch]:
         """The batches that `--inspect` and failures have recorded, by iteration and model."""

@@ -63,6 +63,31 @@ fn mixtures_keep_the_parts_of_each_task_on_any_ranks() {
 }
 
 #[test]
+fn only_evaluating_needs_no_training_rows_or_state() {
+    assert_script_passes("tests/tasks/only_evaluating.py", "Inputs");
+}
+
+#[test]
+fn only_evaluating_is_planned_for_every_algorithm() {
+    assert_script_passes("tests/tasks/only_evaluating.py", "Algorithms");
+}
+
+#[test]
+fn only_evaluating_writes_every_response_in_batches() {
+    assert_script_passes("tests/tasks/only_evaluating.py", "Responses");
+}
+
+#[test]
+fn slow_only_evaluating_needs_no_more_memory_for_more_rows() {
+    assert_script_passes("tests/tasks/only_evaluating.py", "Memory");
+}
+
+#[test]
+fn mixtures_watch_a_task_with_a_share_of_zero() {
+    assert_script_passes("tests/tasks/only_evaluating.py", "Watched");
+}
+
+#[test]
 fn mixtures_sample_all_tasks_together() {
     assert_script_passes("tests/tasks/together.py", "Sampling");
 }

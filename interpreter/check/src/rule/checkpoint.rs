@@ -147,7 +147,11 @@ fn check_scalar_head(graph: &Graph, id: ModelId, checkpoint: &str, span: Span, f
     let is_copy = |other: ModelId| matches!(graph.model(other).kind, ModelKind::Frozen(origin) if origin == id);
     let mut read = graph.kinds().flat_map(NodeKind::forwards).map(|forward| forward.model);
     let is_read = read.any(|other| (other == id || is_copy(other)) && !graph.changes(other));
-    if !matches!(model.kind, ModelKind::Scalar { .. }) || model.init == Init::Random || graph.changes(id) || !is_read {
+    if !matches!(model.kind, ModelKind::Scalar { .. })
+        || model.init == Init::Random
+        || graph.is_written_as_trained(id)
+        || !is_read
+    {
         return None;
     }
 

@@ -26,7 +26,8 @@ pub mod unchecked;
 
 use rlhf_lang::graph::{Graph, RewardId};
 
-/// Whether only other tasks of the `whole` run call a reward or an environment, and not the one with this `graph`.
+/// Whether only other tasks of the `whole` run call a reward or an environment, and not the one with this `graph`. In a
+/// run that only evaluates, the removed step counts as another task.
 pub fn is_of_other_tasks([graph, whole]: [&Graph; 2], id: RewardId) -> bool {
-    whole.calls(id) && !graph.calls(id)
+    (whole.calls(id) || whole.only_evaluates()) && !graph.calls(id)
 }

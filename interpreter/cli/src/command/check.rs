@@ -69,7 +69,7 @@ fn check_all(
 ) -> Vec<Result<Checked>> {
     let check = |program: Result<Program>| {
         let start = Instant::now();
-        let program = program?;
+        let program = program?.for_iterations(args.iterations);
         Ok(Checked {
             report: checker.check_with_rows(&program, args.show_rows.map_or(0, usize::from)),
             name: program.name,

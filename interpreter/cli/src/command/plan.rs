@@ -60,7 +60,8 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
         like: args.like.clone(),
         dtype: args.dtype.map(Into::into),
     };
-    let plan = rlhf_driver::plan(&words::program(&args.words, &args.params)?, &options)?;
+    let program = words::program(&args.words, &args.params)?.for_iterations(args.iterations);
+    let plan = rlhf_driver::plan(&program, &options)?;
     report::print(Format::Human, &plan.sources, &plan.diagnostics);
 
     // Only forecasts for GPUs have a range of times.

@@ -6,7 +6,7 @@ use rlhf_base::{eval_rows, kept_states};
 use rlhf_driver::run_dir::branch_point;
 use rlhf_driver::{RunDir, RunSummary, Status, shell};
 use rlhf_lang::display::number;
-use rlhf_plan::job::{CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
+use rlhf_plan::job::{CURVES, FAILED, METRICS, PAIRS, RESPONSES, RESUME, Report, SAMPLES, is_shown};
 use rlhf_reports::{Phase, Run, Summary, TaskResult};
 use rlhf_workers::reward::UNSCORED;
 
@@ -109,7 +109,14 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 
     rows.extend(best_model(run).map(|text| ("best", text)));
 
-    let files = [("metrics", METRICS), ("samples", SAMPLES), ("eval rows", eval_rows::FOLDER), ("curves", CURVES)];
+    let files = [
+        ("metrics", METRICS),
+        ("samples", SAMPLES),
+        ("eval rows", eval_rows::FOLDER),
+        ("curves", CURVES),
+        ("responses", RESPONSES),
+        ("pairs", PAIRS),
+    ];
     for (label, file) in files {
         let path = dir.join(file);
         if path.exists() {

@@ -114,7 +114,8 @@ impl<'a> Overlaps<'a> {
     pub fn new(whole: &'a Graph, tasks: &'a [Cow<Graph>]) -> Overlaps<'a> {
         let mut trained = BTreeMap::new();
         let mut tests = BTreeMap::new();
-        for graph in tasks.iter().filter(|graph| graph.kinds().any(|kind| kind.changes().is_some())) {
+        let trains = whole.kinds().any(|kind| kind.changes().is_some());
+        for graph in tasks.iter().filter(|_| trains) {
             for scope in (0..graph.evals.len() as u32).map(Scope::Eval).chain([Scope::Step]) {
                 let side = if scope == Scope::Step { &mut trained } else { &mut tests };
                 for loaded in graph.loads(scope).filter_map(|(data, ..)| LoadedData::new(graph, scope, data)) {

@@ -21,7 +21,8 @@ pub fn line(graph: &Graph) -> String {
 
 /// Reports P212 for a plan that was generated for another version of the program.
 pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
-    let line = plan.lines().find_map(|line| line.strip_prefix(LINE))?;
+    // Only the calls of a step have digests.
+    let line = plan.lines().find_map(|line| line.strip_prefix(LINE)).filter(|_| !graph.only_evaluates())?;
     let stored: Vec<(&str, &str)> = line.split(", ").filter_map(|digest| digest.rsplit_once(' ')).collect();
     let current = digests(graph);
 

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use rlhf_hub::progress::{Observer, SharedObserver, Task};
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Dtype, Graph};
+use rlhf_lang::graph::{Dtype, EVALUATION_BATCH, Graph};
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::counts::{self, ExpectedCounts};
 use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
@@ -131,6 +131,11 @@ fn search_or_estimate(
         }
         diagnostics.extend(findings);
         given = placement;
+    }
+    if graph.only_evaluates() {
+        observer.message(&format!(
+            "an iteration of this plan is one batch of each evaluation, of up to {EVALUATION_BATCH} rows"
+        ));
     }
     let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
     let devices = target_devices(options, &graph, ranks)?;

@@ -65,7 +65,8 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
         let Some(outcome) = &manifest.outcome else { return false };
         let has_reached_target =
             manifest.iterations.is_none() || outcome.saved_iteration.is_none_or(|saved| saved >= target_iteration);
-        outcome.completed && has_reached_target && !saved_nothing(&run)
+        let repeats_evaluation = options.iterations == Some(0) && run.only_evaluated();
+        outcome.completed && has_reached_target && (repeats_evaluation || !saved_nothing(&run))
     };
     let Some(manifest) = manifest.filter(|manifest| has_save || is_finished(manifest)) else {
         return Ok(Continuation::Begin);
@@ -161,6 +162,7 @@ fn saved_nothing(run: &RunDir) -> bool {
 /// Describes each difference between this request and the stored run: in the program's text, its libraries, its params,
 /// the seed and the dtype.
 fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Manifest) -> Vec<String> {
+    let program = &program.clone().for_iterations(run.only_evaluated().then_some(0));
     let before_upgrade = BeforeUpgrade::of(program, run);
     let program = before_upgrade.as_ref().map_or(program, |earlier| &earlier.program);
 

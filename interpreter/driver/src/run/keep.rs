@@ -1,6 +1,6 @@
 //! Checkpoint retention: `--keep` and `--keep-best`, validated against the program, and the default best checkpoint.
 //!
-//! The default criterion is the summary's main metric, or for a mixture the mean of its tasks' main metrics. If its
+//! The default criterion is the summary's main metric, or for a mixture the mean of its trained tasks' main metrics. If its
 //! direction is unknown, the criterion is the first metric with a known direction that is not a KL divergence.
 
 use rlhf_lang::graph::{Direction, Graph, MetricFacts};
@@ -52,7 +52,10 @@ pub fn line(job: &Job) -> Option<String> {
 
 /// The criterion that follows the summary's main metric.
 fn default_criterion(graph: &Graph) -> Option<Criterion> {
-    let logged = Vec::from_iter(graph.evals.iter().flat_map(|eval| &eval.metrics).map(|metric| metric.name.as_str()));
+    let is_watched =
+        |index: usize| graph.mixed_tasks().iter().any(|task| task.is_watched() && task.evals.contains(&index));
+    let evals = graph.evals.iter().enumerate().filter(|(index, _)| !is_watched(*index));
+    let logged = Vec::from_iter(evals.flat_map(|(_, eval)| &eval.metrics).map(|metric| metric.name.as_str()));
     let metrics = rlhf_reports::ranking_metrics(&MetricFacts::of(graph), &logged);
     let mut parts = Vec::from_iter(metrics.into_iter().map(|(name, direction)| match direction {
         Direction::HigherIsBetter => Criterion::Max(name),

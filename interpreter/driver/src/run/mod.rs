@@ -204,6 +204,7 @@ impl PendingRun {
         }
 
         if let Origin::New(program) = &origin {
+            let program = &program.clone().for_iterations(options.iterations);
             crate::model_settings::fetch_config(program, &options.observer);
             parent::prompts::fetch_rows(program, &options.observer);
         }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rlhf_lang::display::number;
-use rlhf_lang::graph::{AxisSize, Dtype, Graph, ModelKind, NodeKind};
+use rlhf_lang::graph::{AxisSize, Dtype, EVALUATION_BATCH, Graph, ModelKind, NodeKind};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::memory;
 use rlhf_plan::job::{DeviceType, Job};
@@ -64,12 +64,14 @@ pub(super) fn plan(
 }
 
 /// States the forecast time of an iteration, and the lengths that it assumes.
-pub(super) fn time(placed: &Placed, forecast: &Forecast) -> String {
+pub(super) fn time(graph: &Graph, placed: &Placed, forecast: &Forecast) -> String {
     let lengths = match placed.data.lengths.response {
         Some(_) => "at the data's mean length",
         None => "if responses reach their limit",
     };
-    format!("time  an estimated {} per iteration, {lengths}", rlhf_reports::iteration_time(forecast))
+    let unit =
+        if graph.only_evaluates() { format!("batch of up to {EVALUATION_BATCH} rows") } else { "iteration".into() };
+    format!("time  an estimated {} per {unit}, {lengths}", rlhf_reports::iteration_time(forecast))
 }
 
 /// Describes the models: `policy 135M f32 + anchor (frozen)`.
@@ -79,7 +81,7 @@ fn describe_models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String
         ModelKind::Frozen(_) => format!("{} (frozen)", model.name),
         ModelKind::Causal { .. } | ModelKind::Scalar { .. } => {
             let dtype = match model.dtype.unwrap_or(dtype) {
-                Dtype::Bf16 if model.optim.is_some() => "bf16 with f32 masters",
+                Dtype::Bf16 if model.optim.is_some() && !graph.only_evaluates() => "bf16 with f32 masters",
                 dtype => dtype.name(),
             };
             let size = number::parameters(memory::parameters(&model.kind, shape));

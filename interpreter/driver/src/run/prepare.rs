@@ -147,7 +147,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     }
     reporter.note(plan_line::plan(&job, &placed, &shapes, &forecast, local.here()));
     if job.device == DeviceType::Cuda {
-        reporter.note(plan_line::time(&placed, &forecast));
+        reporter.note(plan_line::time(graph, &placed, &forecast));
         forecast.assumptions.iter().for_each(|assumptions| reporter.note(format!("      assuming {assumptions}")));
     }
     announce(options, reporter, &job, stored, &forecast, &local);
@@ -495,7 +495,7 @@ fn announce(
 fn write_first_row(out: &Path, validated: &Validated) -> Result<()> {
     let mut preview = validated.preview.clone();
     // The check could not preview training data that was not downloaded yet, so read its first row now.
-    if !preview.datasets.iter().any(|data| data.trained) {
+    if !preview.datasets.iter().any(|data| data.trained || validated.graph.only_evaluates()) {
         preview = Session::new(Scripts::LeaveOut).preview(&validated.graph, &validated.program.folder, Extent::Head, 1);
     }
 

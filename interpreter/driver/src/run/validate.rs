@@ -27,7 +27,7 @@ use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::lock::{self, DirectoryLock};
 use crate::run_dir::resume::{self, StoredRun};
-use crate::{Error, PlacementOptions, Program, Result, Trust, caller_terms, examples, shell, shipped_data};
+use crate::{Error, PlacementOptions, Program, Result, Trust, caller_terms, evaluation, examples, shell, shipped_data};
 
 /// A program that can run.
 pub struct Validated {
@@ -318,6 +318,8 @@ fn check(
     }
 
     let options = &request.options;
+    // A resumed run keeps its step, since it saves its state again after the evaluation.
+    let program = program.for_iterations(options.iterations.filter(|_| earlier.is_none()));
     let folder = &program.folder;
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let (choice, mut allocation) = allocate(request, stored)?;
@@ -363,10 +365,8 @@ fn check(
             }
         }
         if options.iterations == Some(0) && graph.evals.is_empty() {
-            return Err(Error::usage(
-                "`--iterations 0` only evaluates, and this run has no evaluation",
-                "add an `eval` block, or give its data, as in `held=FILE`; `rlhf check` checks a program without running it",
-            ));
+            let refusal = evaluation::no_evaluation();
+            return Err(Error::usage(refusal.message, refusal.help.unwrap_or_default()));
         }
 
         diagnostics.extend(options.dtype.and_then(|dtype| dtypes::check_effect(graph, dtype)));

@@ -80,7 +80,7 @@ pub fn refuse_as_base(job: &Job) -> Result<()> {
     }
 }
 
-/// Clears the directory for a run that starts over. If the earlier run saved a model, its files move to `earlier-N`,
+/// Clears the directory for a run that starts over. If the earlier run saved a model or responses, its files move to `earlier-N`,
 /// and the returned notice says so. Otherwise its logs, batches and evaluation rows are deleted.
 pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     let mut models = folder_names(dir)?;
@@ -89,7 +89,9 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
         |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
     let batches = super::batches::file_names(dir);
 
-    if models.is_empty() {
+    let responses = present(&[job::RESPONSES, job::PAIRS]);
+
+    if models.is_empty() && responses.is_empty() {
         batches.iter().try_for_each(|name| fs::remove_file(dir.join(name)))?;
         eval_rows::remove_from(dir, 0)?;
         for log in present(&[LOGS, &[job::DIAGNOSTICS]].concat()) {
@@ -106,13 +108,14 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
         disk::link_into(&dir.join(name), &earlier)?;
     }
     let others = [job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS, job::END_STATE, job::UNKEPT_SCORE, eval_rows::FOLDER];
-    let results = present(&[LOGS, &others].concat());
+    let results = [present(&[LOGS, &others].concat()), responses].concat();
+    let kept = if models.is_empty() { "sampled responses" } else { "trained models" };
     for name in results.into_iter().chain(models.into_iter().chain(batches).map(PathBuf::from)) {
         fs::rename(dir.join(&name), earlier.join(&name))?;
     }
 
     Ok(vec![format!(
-        "`{}` has trained models and no resume state, so the run starts over; they are kept in {}, with their logs",
+        "`{}` has {kept} and no resume state, so the run starts over; they are kept in {}, with their logs",
         dir.display(),
         earlier.display()
     )])

@@ -11,6 +11,7 @@ use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::untrusted;
 use rlhf_formats::doctor::Fallbacks;
 use rlhf_formats::versions;
+use rlhf_lang::compile::Purpose;
 use rlhf_lang::graph::{Const, Dtype, Graph, Schedule};
 use rlhf_lang::source::Source;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
@@ -278,6 +279,7 @@ impl Manifest {
             is_stored: true,
             inherited: Default::default(),
             branched_from: None,
+            purpose: if job.graph.only_evaluates() { Purpose::Evaluation } else { Purpose::Training },
             libraries: libraries.collect::<Result<_>>()?,
         })
     }

@@ -71,6 +71,13 @@ const FORMAT_WITH_IDENTITIES: u32 = 7;
 /// The first format whose runs have checked that each message of a row reaches the model.
 const FORMAT_WITH_MESSAGE_CHECK: u32 = 9;
 
+impl RunDir {
+    /// Whether the run began with `--iterations 0`, and so has no step.
+    pub(crate) fn only_evaluated(&self) -> bool {
+        self.graph().is_some_and(|graph| graph.only_evaluates())
+    }
+}
+
 impl StoredRun {
     /// Reads the last save of a run: its resume state, or else the end state that a complete run leaves.
     pub fn read(run: &RunDir) -> Result<StoredRun> {
@@ -90,7 +97,7 @@ impl StoredRun {
         let manifest: Manifest = run.json(MANIFEST)?;
         let state_dir = run.path.join(folder);
         if !state_dir.exists() {
-            return Err(nothing_to_resume(&run.path));
+            return Err(nothing_to_resume(run));
         }
 
         let state = untrusted::read(&state_dir.join(STATE)).and_then(|text| Ok(serde_json::from_str(&text)?));
@@ -224,7 +231,14 @@ pub fn remove_state(dir: &Path) -> std::io::Result<Option<String>> {
 }
 
 /// Makes the error for a run without a resume state.
-fn nothing_to_resume(dir: &Path) -> Error {
+fn nothing_to_resume(run: &RunDir) -> Error {
+    let dir = &run.path;
+    if run.only_evaluated() {
+        return Error::usage(
+            format!("`{}` only evaluated, so it has no state to resume, to extend or to branch from", dir.display()),
+            "to train, give its command training rows and leave out `--iterations 0`; to evaluate again, repeat its command",
+        );
+    }
     Error::usage(
         format!("`{}` has nothing left to resume", dir.display()),
         format!(

@@ -87,7 +87,7 @@ pub fn too_small(calls: &Calls, closest: &Forecast) -> Diagnostic {
 pub fn model_remedies(graph: &Graph, dtype: Dtype, device: &DeviceSpec) -> Vec<&'static str> {
     let any_model = |holds: &dyn Fn(&Model) -> bool| graph.models.iter().any(holds);
     let is_f32 = |model: &Model| model.dtype.or(model.kind.checkpoint().map(|_| dtype)) == Some(Dtype::F32);
-    let is_fully_trained = |model: &Model| model.optim.is_some() && model.lora.is_none();
+    let is_fully_trained = |model: &Model| model.optim.is_some() && model.lora.is_none() && !graph.only_evaluates();
     let has_full_base = |model: &Model| model.lora.iter().any(|lora| lora.base == Base::Full);
 
     [

@@ -5,7 +5,7 @@
 //! Communication is *exposed* where no computation hides it. An *agreement* is a small collective by which the ranks of
 //! a call coordinate.
 
-use rlhf_graph::{Base, Dtype, ModelId, NodeKind, Scope};
+use rlhf_graph::{Base, Dtype, ModelId, NodeKind};
 
 use crate::estimate::adapters::{AllReduce, RankAdapters};
 use crate::estimate::cluster::{Basis, Cluster, Link};
@@ -142,7 +142,7 @@ impl Costs<'_> {
     fn uncached_prompts(&self, work: Work, layout: &Layout) -> f64 {
         let graph = self.workload.graph;
         let samples =
-            graph.order(Scope::Step).into_iter().any(|id| matches!(graph.dag.node(id).kind, NodeKind::Generate { .. }));
+            graph.timed_nodes().into_iter().any(|id| matches!(graph.dag.node(id).kind, NodeKind::Generate { .. }));
         let sampled_elsewhere = 1.0 - (layout.tp * layout.pp) as f64 / self.cluster.ranks() as f64;
         match work {
             Work::Generate(batch) => batch.largest_share(layout.dp).prompts,

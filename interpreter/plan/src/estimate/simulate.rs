@@ -14,7 +14,7 @@ mod reshardings;
 
 use std::ops::Range;
 
-use rlhf_graph::{ModelId, NodeId, NodeKind, Scope};
+use rlhf_graph::{ModelId, NodeId, NodeKind};
 
 use crate::copies::samples_late;
 use crate::estimate::cost::Costs;
@@ -102,7 +102,7 @@ struct Backlog {
 }
 
 impl<'w> Calls<'w> {
-    /// The calls of the step.
+    /// The calls of the step, or those of the evaluations in a run that only evaluates.
     pub fn new(costs: Costs<'w>) -> Calls<'w> {
         let workload = costs.workload;
         let graph = workload.graph;
@@ -113,7 +113,7 @@ impl<'w> Calls<'w> {
 
         // The calls that a node's results depend on, by node.
         let mut upstream: Vec<Vec<usize>> = vec![vec![]; graph.dag.order().count()];
-        for id in graph.order(Scope::Step) {
+        for id in graph.timed_nodes() {
             if let NodeKind::EmaUpdate { model, toward, .. } = graph.dag.node(id).kind {
                 emas.push((model, toward));
             }

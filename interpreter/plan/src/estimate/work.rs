@@ -348,7 +348,9 @@ impl Workload<'_> {
 
     fn size(&self, axis: AxisId) -> f64 {
         // Only evaluations read all rows of a dataset: more than are computed at a time.
-        self.graph.most(axis).map_or(WHOLE_DATASET_ROWS, |n| n as f64)
+        let size = self.graph.most(axis).map_or(WHOLE_DATASET_ROWS, |n| n as f64);
+        let is_tokens = !self.graph.axis(axis).parents.is_empty();
+        if self.graph.only_evaluates() && !is_tokens { size.min(rlhf_graph::EVALUATION_BATCH as f64) } else { size }
     }
 }
 

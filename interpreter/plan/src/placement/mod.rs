@@ -4,7 +4,7 @@ mod check;
 mod place;
 mod source;
 
-pub(crate) use place::{beside, like, sampler};
+pub(crate) use place::{beside, sampler};
 
 use std::collections::BTreeMap;
 
@@ -91,17 +91,12 @@ impl Placement {
 /// The nodes that a plan can place: model calls, external rewards and the calls of served models.
 pub(crate) fn calls(graph: &Graph) -> impl Iterator<Item = (NodeId, &NodeKind)> {
     let nodes = graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
-    nodes.filter(|(_, kind)| model(kind).is_some() || matches!(kind, NodeKind::Reward { .. } | NodeKind::Served(_)))
+    nodes.filter(|(_, kind)| kind.is_placed())
 }
 
 /// The model that a call reads or changes; `None` for a reward or a served model.
 pub fn model(kind: &NodeKind) -> Option<ModelId> {
-    match kind {
-        NodeKind::Generate { model, .. } => Some(*model),
-        NodeKind::Forward(forward) => Some(forward.model),
-        NodeKind::Train(train) => Some(train.model),
-        _ => None,
-    }
+    kind.model()
 }
 
 /// A call's mesh, with only the settings that apply to its kind.

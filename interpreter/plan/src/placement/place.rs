@@ -1,7 +1,5 @@
 //! A placement from a `place` item, with defaults for the calls that it does not name.
 
-use std::mem::discriminant;
-
 use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan};
@@ -65,7 +63,7 @@ impl Placement {
                     continue;
                 }
 
-                let similar = if in_step { None } else { like(graph, id) };
+                let similar = if in_step { None } else { graph.similar_step_call(id) };
                 let is_reward = model(kind).is_none();
                 // An evaluation's reward takes the mesh of the step's reward only if the plan placed that one
                 // explicitly.
@@ -101,32 +99,6 @@ pub(crate) fn beside(graph: &Graph, reward: &NodeKind, sampler: &Mesh) -> Mesh {
     let is_python = matches!(reward, NodeKind::Reward { reward, .. } if matches!(graph.rewards[reward.0 as usize].source, RewardSource::Python { .. }));
     let Layout { dp, tp, .. } = sampler.layout;
     Mesh { first: sampler.first, layout: Layout::of(if is_python { dp * tp } else { 1 }, 1, 1) }
-}
-
-/// The call of the step that is most similar to the call `id` of an evaluation. In order of preference, it has the same
-/// name (likeness 3), the same kind and the same model or reward (2), or only the same model (1).
-pub(crate) fn like(graph: &Graph, id: NodeId) -> Option<NodeId> {
-    let node = |id| graph.dag.node(id);
-    let kind = &node(id).kind;
-    let likeness = |other: NodeId, other_kind: &NodeKind| {
-        let has_same_subject = match (kind, other_kind) {
-            (NodeKind::Reward { reward: a, .. }, NodeKind::Reward { reward: b, .. }) => a == b,
-            _ => model(kind).is_some() && model(kind) == model(other_kind),
-        };
-        if node(other).name == node(id).name {
-            3
-        } else if has_same_subject && discriminant(other_kind) == discriminant(kind) {
-            2
-        } else {
-            u8::from(has_same_subject)
-        }
-    };
-
-    let step = calls(graph).filter(|(other, _)| node(*other).scope == Scope::Step);
-    let candidates = step.map(|(other, other_kind)| (likeness(other, other_kind), other));
-    // `min_by_key` returns the first of equals.
-    let similar = candidates.filter(|(likeness, _)| *likeness > 0);
-    similar.min_by_key(|(likeness, _)| std::cmp::Reverse(*likeness)).map(|(_, other)| other)
 }
 
 /// A data-parallel mesh on all ranks, or on as many as an update has responses.

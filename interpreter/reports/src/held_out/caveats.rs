@@ -22,6 +22,7 @@ impl HeldOut {
             caveats.extend(tasks::abridged(remarks.collect()).into_iter().map(|sentence| (label, sentence)));
         };
         add("worse", TaskResult::worsening);
+        add("watched", TaskResult::no_worsening);
         add("baseline", TaskResult::baseline);
         add("earlier", TaskResult::better_evaluation);
         caveats
@@ -35,7 +36,20 @@ impl TaskResult {
         let gain = self.leading_gain()?;
         let errors = self.improvement.filter(|errors| *errors < -1.0)?;
         let doubt = if errors < -CLEAR && !gain.has_too_few_prompts { "" } else { ", which may be chance" };
-        Some(format!("the task `{task}` got worse: {} has changed by {gain}{doubt}", gain.metric))
+        let kind = if self.is_watched { "watched task" } else { "task" };
+        Some(format!("the {kind} `{task}` got worse: {} has changed by {gain}{doubt}", gain.metric))
+    }
+
+    /// The sentence for a watched task that has no [`TaskResult::worsening`].
+    fn no_worsening(&self) -> Option<String> {
+        let task = self.task.as_ref().filter(|_| self.is_watched && self.worsening().is_none())?;
+        let gain = self.leading_gain()?;
+        let verdict = match self.improvement {
+            None => "has no metric with a known direction",
+            Some(_) if gain.has_too_few_prompts => "has too few prompts to tell whether it got worse",
+            Some(_) => "shows no sign of getting worse",
+        };
+        Some(format!("the task `{task}` {verdict}: {} has changed by {gain}", gain.metric))
     }
 
     fn baseline(&self) -> Option<String> {

@@ -43,6 +43,8 @@ pub struct HeldOut {
 pub struct TaskResult {
     /// The task's name in a mixture.
     pub task: Option<String>,
+    /// Whether it has a share of 0.
+    is_watched: bool,
     /// The gain of each metric that is a mean over rows, the main one first.
     pub gains: Vec<Gain>,
     /// The leading gain in standard errors, which is negative if the task got worse; none for a metric without a direction.
@@ -132,6 +134,7 @@ impl TaskResult {
         let fixed = metrics.iter().filter(|(name, [first, _])| has_fixed_start(run, name, &rows_of(name, *first)));
         let mut result = TaskResult {
             task: task.map(String::from),
+            is_watched: run.facts.watched_tasks.iter().any(|watched| Some(watched.as_str()) == task),
             main_metric: metrics.first().map(|(name, _)| name.clone()),
             fixed_starts: fixed.map(|(name, _)| name.clone()).collect(),
             ..TaskResult::default()

@@ -33,7 +33,7 @@ pub struct ProgressGuard {
     teaching: Teaching,
     /// The iteration after which the run ends.
     pub last_iteration: usize,
-    /// One for each of [`tasks::all`].
+    /// One for each of [`tasks::trained`].
     tasks: Vec<TaskProgress>,
     /// The first and the latest reports, which are all that the comparisons need.
     run: Run,
@@ -65,7 +65,7 @@ impl ProgressGuard {
         let mut guard = ProgressGuard {
             teaching,
             last_iteration,
-            tasks: tasks::all(&earlier.facts).map(start).collect(),
+            tasks: tasks::trained(&earlier.facts).map(start).collect(),
             run: Run { facts: earlier.facts.clone(), evals: Vec::from_iter(evals.first().cloned()), ..Run::default() },
             before_resuming: evals.last().cloned(),
             raised: BTreeSet::new(),

@@ -158,7 +158,7 @@ fn tasks_with_own_limit<'g>(graph: &'g Graph, node: &Node, limit: usize) -> Vec<
     let cases = node.kind.cases().iter().filter(|case| case.max_tokens == limit);
     let indices = BTreeSet::from_iter(cases.filter_map(|case| case.task));
     let tasks = graph.mixed_tasks();
-    if indices.len() == tasks.len() {
+    if indices.len() == graph.trained_tasks().count() {
         return vec![];
     }
     indices.into_iter().map(|index| tasks[index].name.as_str()).collect()

@@ -11,7 +11,9 @@ use super::row_screen::RowScreen;
 use crate::data::LeftOut;
 use crate::fault::{Fault, Result};
 use crate::frame::BatchRows;
+use crate::save::JoinedBatches;
 use crate::setup::Setup;
+use crate::sizes::SIZES;
 
 impl Setup<'_> {
     /// Fixes the rows of the evaluations, given the held-out rows that have `leaked` into the training data. Collective over
@@ -111,6 +113,29 @@ impl Setup<'_> {
             chosen.into_iter().flat_map(|row| std::iter::repeat_n(row, eval.copies())).collect()
         };
         graph.loads(Scope::Eval(index as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
+    }
+
+    /// The number of an evaluation's `rows` that run together. The copies of a row stay in one batch.
+    pub fn rows_per_batch(&self, eval: usize, rows: usize) -> usize {
+        let graph = self.graph;
+        let scope = Scope::Eval(eval as u32);
+        let copies = graph.evals[eval].copies();
+        let groups =
+            graph.order(scope).into_iter().filter_map(|id| graph.rollout(graph.dag.node(id).kind.rollout()?).group);
+        let group = groups.filter_map(|axis| graph.most(axis)).max().unwrap_or(1);
+        let batch = copies * (SIZES.evaluation_batch / (copies * group).max(1)).max(1);
+        if !graph.only_evaluates() || rows <= batch {
+            return rows.max(1);
+        }
+
+        if graph.loads(scope).all(|(_, axis, _)| JoinedBatches::new(graph, eval, axis).is_some()) {
+            return batch;
+        }
+        let message =
+            "this evaluation holds all its rows in memory at once, since it does not treat each row by itself";
+        let help = "it runs in batches if no call reads other rows or `uniform`, and its metrics only add or average tokens across rows";
+        self.warn_once(Fault::new(message).help(help).at(graph.evals[eval].span));
+        rows
     }
 
     /// The sum of the identities of an evaluation's rows.

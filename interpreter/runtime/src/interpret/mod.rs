@@ -7,6 +7,7 @@ mod call_tokens;
 mod calls;
 mod drawn_rows;
 mod evaluated_rows;
+mod evaluations;
 mod gpu_usage;
 mod inspection;
 mod iteration_end;
@@ -35,10 +36,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use rlhf_base::fault_policy::FaultPolicy;
-use rlhf_graph::{Scope, name_in_mixture};
+use rlhf_graph::Scope;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::counts::OTHER;
-use rlhf_plan::job::{Event, Job, RankArgs, Report};
+use rlhf_plan::job::{Event, Job, RankArgs};
 use rlhf_plan::program::Instruction;
 use tch::Device;
 
@@ -47,7 +48,7 @@ use crate::frame::Frame;
 use crate::guards::Guards;
 use crate::ranks::{Communicator, WeightCopies, agreement};
 use crate::rollout::{Generator, Rewards, ServedModels};
-use crate::save::{Saver, TrainingState, add_source_means, evaluation_rows};
+use crate::save::{Saver, TrainingState};
 use crate::setup::Setup;
 use crate::timeline::Timeline;
 use crate::train::Trainer;
@@ -304,53 +305,5 @@ impl Rank<'_> {
             Instruction::Reload(copy) => self.copies.reload(copy),
             Instruction::Release(copy) => self.copies.release(copy),
         }
-    }
-
-    /// Runs the evaluations that are due after an iteration.
-    fn run_evaluations(&mut self, iteration: usize) -> Result<()> {
-        let mut report = Report { iteration, ..Report::default() };
-        let mut stored_rows = vec![];
-        for (index, eval) in self.setup.graph.evals.iter().enumerate() {
-            if !self.setup.is_due(index, iteration) {
-                continue;
-            }
-            self.watchdog.stop().reaches(iteration + 1)?;
-
-            let start = Instant::now();
-            let mut frame = self.evaluation_frame(index, iteration)?;
-            let scope = Scope::Eval(index as u32);
-            self.run_list(&self.setup.program.evals[index], scope, &mut frame)?;
-
-            // Only the first section computes metrics.
-            if self.setup.program.section(self.setup.rank).start > 0 {
-                continue;
-            }
-            for metric in &eval.metrics {
-                frame.report_metric(self.setup.graph, metric)?;
-            }
-            frame.read_rewards(self.setup.graph, scope)?;
-            stored_rows.extend(evaluation_rows(self.setup, index, &mut frame)?);
-
-            let eval_report = frame.report();
-            report.metrics.extend(eval_report.metrics);
-            // The evaluations of a mixture's tasks have calls of the same names.
-            let task = self.setup.graph.mixed_tasks().iter().find(|task| task.evals.contains(&index));
-            for (call, seconds) in eval_report.seconds {
-                let name = task.map_or(call.clone(), |task| name_in_mixture(&task.name, &call));
-                *report.seconds.entry(name).or_default() += seconds;
-            }
-            report.total_seconds += start.elapsed().as_secs_f64();
-            report.sampled_tokens += eval_report.sampled_tokens;
-            report.engine_bytes += eval_report.engine_bytes;
-        }
-
-        add_source_means(self.setup, &stored_rows, &mut report);
-        self.saver.log_evaluation_rows(iteration, &stored_rows);
-        let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
-        self.saver.evaluated(iteration, is_reported.then_some(&report), &stored_rows);
-        if is_reported {
-            events::emit(Event::Eval(report));
-        }
-        Ok(())
     }
 }

@@ -40,13 +40,14 @@ impl RewardSpreads {
 
     /// Adds the calls in the `graph` of the task at an index.
     fn watch_task(&mut self, setup: &Setup, task: usize, graph: &Graph) {
+        let is_first = setup.graph.mixed_tasks().iter().take(task).all(|earlier| earlier.is_watched());
         // A call over other rows than the tasks' is in the graph of each, and belongs to none.
         let label = |name: &str, rows: AxisId| {
             if setup.table_along(Scope::Step, rows).is_some_and(|table| !table.task_rows().is_empty()) {
                 let task_name = &setup.graph.mixed_tasks()[task].name;
                 Some((name_in_mixture(task_name, setup.graph.written_name(name)), Some(task)))
             } else {
-                (task == 0).then(|| (name.to_owned(), None))
+                is_first.then(|| (name.to_owned(), None))
             }
         };
 

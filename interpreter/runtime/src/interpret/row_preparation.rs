@@ -111,7 +111,7 @@ pub(super) fn read_tables(
     if let Some(mixture) = &job.graph.mixture {
         tables[mixture.data.0 as usize] = Table::joined(&job.graph, mixture, &tables);
         if mixture.tasks.iter().any(|task| former_identities.contains_key(&task.rows)) {
-            let of_tasks = mixture.tasks.iter().map(|task| {
+            let of_tasks = job.graph.trained_tasks().map(|task| {
                 let identities = former_identities.get(&task.rows).unwrap_or(&tables[task.rows.0 as usize].identities);
                 (task.name.as_str(), &identities[..])
             });

@@ -108,6 +108,10 @@ impl Schedule<'_> {
         let prompts = self.setup.last() * graph.most(axis).unwrap_or(1);
 
         for (task, rows) in mixture.tasks.iter().zip(self.setup.tables[data.0 as usize].task_rows()) {
+            if task.is_watched() {
+                events::emit(Event::Note { text: format!("task  {}: evaluated, and not trained on", task.name) });
+                continue;
+            }
             let kept = rows.filter(|row| epochs.filter.keeps(*row)).count();
             let share = task.share.unwrap_or(kept as f64 / epochs.kept_rows() as f64);
             let drawn = share * prompts as f64;

@@ -19,7 +19,7 @@ pub fn add(setup: &Setup, frame: &Frame, report: &mut Report) -> Result<()> {
     }
 
     let has_rewards = setup.graph.rewards_in(Scope::Step).next().is_some();
-    for task in setup.graph.mixed_tasks().iter().filter(|_| has_rewards) {
+    for task in setup.graph.trained_tasks().filter(|_| has_rewards) {
         let mean = report.sources.get(&task.name).map(|metrics| metrics[TASK_REWARD]);
         report.metrics.insert(name_in_mixture(&task.name, TASK_REWARD), mean);
     }
@@ -38,7 +38,7 @@ fn add_trained_shares(setup: &Setup, frame: &Frame, report: &mut Report) -> Resu
     let Some((axis, task_rows)) = with_tasks.find(|(_, task_rows)| !task_rows.is_empty()) else { return Ok(()) };
 
     let trained = frame.data_rows(graph, axis)?;
-    for (task, rows) in graph.mixed_tasks().iter().zip(task_rows) {
+    for (task, rows) in graph.mixed_tasks().iter().zip(task_rows).filter(|(task, _)| !task.is_watched()) {
         let own = trained.iter().filter(|row| rows.contains(row)).count();
         let share = (!trained.is_empty()).then(|| own as f64 / trained.len() as f64);
         report.metrics.insert(name_in_mixture(&task.name, TRAINED_SHARE), share);

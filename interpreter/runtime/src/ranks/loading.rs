@@ -47,7 +47,9 @@ pub(super) fn model_rounding(setup: &Setup, id: ModelId) -> model::Rounding {
 ///
 /// Such a base can be neither resharded nor divided by ZeRO-3, so it is for runs on one rank.
 fn may_keep_bf16(setup: &Setup, id: ModelId) -> bool {
-    let has_unquantized_base = setup.graph.model(id).lora.as_ref().is_some_and(|lora| lora.base == Base::Full);
+    // In a run that only evaluates, all weights are as frozen as the base of an adapter.
+    let lora = setup.graph.model(id).lora.as_ref();
+    let has_unquantized_base = lora.map_or(setup.graph.only_evaluates(), |lora| lora.base == Base::Full);
     let is_supported = rlhf_kernels::product::reads_bf16_as_f32(setup.device) && setup.world_size == 1;
     has_unquantized_base && is_supported && model_dtype(setup.job, id) == model::Dtype::F32
 }

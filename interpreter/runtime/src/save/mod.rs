@@ -43,7 +43,6 @@ use std::time::{Duration, Instant};
 use rlhf_base::user_files::FolderKind;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
-use rlhf_formats::eval_row::EvalRow;
 use rlhf_graph::ModelId;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::estimate::lengths::RunLengths;
@@ -55,7 +54,7 @@ use crate::fault::{Fault, Result, guarded};
 use crate::model::{AdapterBase, Dtype, ModelPart, Replicas};
 use crate::ranks::{WeightCopies, read_model};
 use crate::setup::{Setup, continuation};
-pub use evaluation::{add_source_means, evaluation_rows};
+pub use evaluation::{EvaluatedRows, JoinedBatches, add_source_means, write_responses};
 use export::{Export, SourceCheckpoint};
 pub use lengths::run_lengths;
 pub use logs::RunLogs;
@@ -160,10 +159,10 @@ impl<'a> Saver<'a> {
 
     /// Records that the evaluations after an iteration are done. Their `report`, if any, is logged and gives the score
     /// for the best checkpoint, unless its reward failed on all `rows`: their substitute is 0, which may beat every real score.
-    pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>, rows: &[EvalRow]) {
+    pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>, rows: &[EvaluatedRows]) {
         self.evaluated = Some(iteration);
         let Some(report) = report else { return };
-        let has_failed = |metric: &&str| evaluation::all_failed(rows, metric);
+        let has_failed = |metric: &&str| rows.iter().any(|of_eval| of_eval.all_failed(metric));
         self.score =
             Score::of(&self.setup.job.keep, report).filter(|score| !score.criterion.metrics().iter().any(has_failed));
         self.log_metrics("eval", report);

@@ -64,7 +64,7 @@ pub fn rewards_by_source<'a>(setup: &'a Setup, frame: &'a Frame) -> Result<BTree
 pub(super) struct CallSamples<'a> {
     setup: &'a Setup<'a>,
     frame: &'a Frame,
-    name: &'a str,
+    pub name: &'a str,
     prompt: ExprRef,
     pub rollout: &'a Rollout,
     /// For each prompt, the dataset row that it comes from.
@@ -104,7 +104,12 @@ impl<'a> CallSamples<'a> {
         Ok(positions.into_iter().flat_map(|position| std::iter::repeat_n(position, responses_per_row)).collect())
     }
 
-    fn source(&self, index: usize) -> Option<&'a str> {
+    /// The reward of the response at `index`, if it has a finite one.
+    pub fn reward(&self, index: usize) -> Option<f64> {
+        self.rewards.get(index).copied().filter(|x| x.is_finite())
+    }
+
+    pub fn source(&self, index: usize) -> Option<&'a str> {
         self.table?.sources.of(self.row(index))
     }
 
@@ -139,7 +144,7 @@ impl<'a> CallSamples<'a> {
                 .filter(|split| !split.thought.is_empty())
                 .map(|split| ResponseParts { thought: &split.thought, answer: &split.answer }),
             finished: rollout.infos[index].finished,
-            reward: self.rewards.get(index).copied().filter(|x| x.is_finite()),
+            reward: self.reward(index),
             turns: episode.map(|episode| EpisodeRecord {
                 messages: &episode.messages,
                 turn_rewards: &episode.rewards,

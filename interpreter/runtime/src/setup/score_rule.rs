@@ -127,7 +127,7 @@ fn read_rule(job: &Job, model: ModelId, config: &Config) -> Result<ScoreRule> {
     // transformers skips padding tokens at the end of the input, so a model that is only read skips them too. A model
     // that this run trains skips nothing: it is saved with a padding token that differs from its end tokens, so
     // transformers will read it at the last token as well.
-    let padding = if job.graph.changes(model) { None } else { entries["pad_token_id"].as_u64() };
+    let padding = if job.graph.is_written_as_trained(model) { None } else { entries["pad_token_id"].as_u64() };
     Ok(ScoreRule { padding: padding.and_then(|id| id.try_into().ok()), ..ScoreRule::default() })
 }
 

@@ -35,7 +35,8 @@ impl Setup<'_> {
     /// The [`Setup::rounding_seed`] of a new run: a hash of its seed and of the starting weights of the models that it changes as a
     /// whole. So a stage that starts from the result of another has other thresholds, even with the same seed.
     pub fn choose_rounding_seed(&self) -> u64 {
-        let models = (0..self.graph.models.len() as u32).map(ModelId).filter(|model| self.is_stored_whole(*model));
+        let is_whole = |id: &ModelId| self.graph.is_written_as_trained(*id) && self.graph.model(*id).lora.is_none();
+        let models = (0..self.graph.models.len() as u32).map(ModelId).filter(is_whole);
         let owners = models.filter_map(|model| self.checkpoint_owner(model));
         // A checkpoint that cannot be read fails on all ranks when it is loaded, with the better message.
         let fingerprints = BTreeSet::from_iter(owners.filter_map(|owner| self.fingerprint(owner).ok()));

@@ -204,7 +204,7 @@ fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
 }
 
 /// Removes the expressions and values that nothing reaches any more, and renumbers the rest without gaps.
-fn compact(mut nodes: Vec<Node>, graph: &mut Graph, dead_maps: &BTreeMap<ValueId, ExprRef>) -> Vec<Node> {
+pub(super) fn compact(mut nodes: Vec<Node>, graph: &mut Graph, dead_maps: &BTreeMap<ValueId, ExprRef>) -> Vec<Node> {
     let mut roots: Vec<ExprRef> = nodes.iter().flat_map(|n| n.kind.exprs()).collect();
     roots.extend(graph.models.iter().filter_map(|m| m.optim.as_ref()).map(|optim| optim.lr));
     roots.extend(graph.metrics.iter().map(|m| m.expr));
@@ -314,7 +314,7 @@ pub(crate) fn renumber(kind: &mut NodeKind, on_expr: &impl Fn(&mut ExprRef), on_
 }
 
 /// Adds the nodes to the DAG, with an edge for each dependency.
-fn connect(nodes: Vec<Node>, graph: &mut Graph) {
+pub(super) fn connect(nodes: Vec<Node>, graph: &mut Graph) {
     let mut value_producers: BTreeMap<ValueId, NodeId> = BTreeMap::new();
     let mut rollout_producers: BTreeMap<RolloutId, NodeId> = BTreeMap::new();
     let mut readers: Vec<(ModelId, Scope, NodeId)> = vec![];

@@ -7,6 +7,7 @@ mod fold;
 pub(super) mod inspection;
 pub(crate) mod loss_terms;
 mod metric_calls;
+pub(crate) mod remove_step;
 pub(super) mod size;
 pub(crate) mod unscored;
 

@@ -81,7 +81,7 @@ impl Sema<'_> {
     }
 }
 
-fn reads(eval: &ast::Eval, name: &str) -> bool {
+pub(crate) fn reads(eval: &ast::Eval, name: &str) -> bool {
     eval.body.iter().any(|statement| match &statement.kind {
         StmtKind::Bind { value, .. } => mentions(value, name),
         StmtKind::Log(entries) => entries.iter().any(|(_, value)| mentions(value, name)),

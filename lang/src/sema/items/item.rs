@@ -92,6 +92,7 @@ impl Sema<'_> {
                 && !self.is_left_out(&eval.over.text)
                 && !self.lacks_held_rows(&eval.over)
                 && !self.is_for_other_rows(eval)
+                && !self.reads_missing_name(eval)
             {
                 self.evaluation(eval, item.span);
             }

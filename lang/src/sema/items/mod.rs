@@ -1,6 +1,6 @@
 //! Declarations of a program's items: models, datasets, rewards, states, pools and the plan.
 
-mod held_rows;
+pub(super) mod held_rows;
 mod held_share;
 mod item;
 mod model;

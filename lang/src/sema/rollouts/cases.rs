@@ -83,17 +83,18 @@ impl Sema<'_> {
     /// Lowers the options of a call on the prompts of a mixture, which each task completes with its own.
     pub(super) fn options_of_each_task(&mut self, call: WrittenCall, env: &mut Env) -> Option<CallOptions> {
         let span = call.callee.span;
-        let mut by_task = self.for_each_task(span, |sema| sema.options_of_task(call, env))?;
-        self.check_tasks_agree(&Vec::from_iter(by_task.iter().map(|(_, options)| options)), span)?;
+        let options_of_task = |sema: &mut Self| Some((sema.current_task_index(), sema.options_of_task(call, env)?));
+        let mut by_task = self.for_each_task(span, options_of_task)?;
+        self.check_tasks_agree(&Vec::from_iter(by_task.iter().map(|(_, (_, options))| options)), span)?;
 
         let mut cases = vec![];
-        for (task, (is_own_row, options)) in by_task.iter_mut().enumerate() {
+        for (is_own_row, (task, options)) in &mut by_task {
             for case in options.cases.drain(..) {
                 let condition = match case.condition {
                     Some(own) => self.binary(BinaryOp::And, (*is_own_row, span), (own, span), span)?,
                     None => *is_own_row,
                 };
-                cases.push(Case { condition: Some(condition), task: Some(task), ..case });
+                cases.push(Case { condition: Some(condition), task: *task, ..case });
             }
         }
 
@@ -102,7 +103,7 @@ impl Sema<'_> {
             cases = vec![unconditional(cases.first()?)];
         }
         cases.last_mut()?.condition = None;
-        Some(CallOptions { cases, ..by_task.swap_remove(0).1 })
+        Some(CallOptions { cases, ..by_task.swap_remove(0).1.1 })
     }
 
     /// Broadcasts the operands of the cases with the `prompt`, in place, and returns their joint axes.
@@ -214,7 +215,8 @@ impl Sema<'_> {
         });
         let Some((task, name)) = difference else { return Some(()) };
 
-        let [a, b] = [0, task].map(|index| &self.graph.mixed_tasks()[index].name);
+        let names = Vec::from_iter(self.graph.trained_tasks().map(|task| &task.name));
+        let [a, b] = [names[0], names[task]];
         let message = format!("the tasks `{a}` and `{b}` differ in {name}, which all rows of one `generate` share");
         let help = "give them the same in their `sampling()`; an option of the call itself wins over both";
         self.fail(Diagnostic::error(Code::TaskMismatch, span, message).help(help))

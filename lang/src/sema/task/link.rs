@@ -6,9 +6,11 @@
 use std::rc::Rc;
 
 use crate::ast::{self, ExprKind, Item, ItemKind, Name, Use, UsePath};
+use crate::compile::Purpose;
 use crate::diag::{Code, Diagnostic, Label, Level};
 use crate::graph::{Builtin, DATA_SOURCE};
 use crate::ide::Names;
+use crate::sema::items::held_rows::reads;
 use crate::sema::params::options::labelled;
 use crate::sema::params::replacement::replaceable;
 use crate::sema::{Def, PROGRAM, Sema};
@@ -20,6 +22,12 @@ use super::{HELD, Task};
 
 /// The function names that have a special meaning in a task.
 const TASK_FUNCTIONS: [&str; 5] = ["prompt", "score", "sampling", "fits", "default_score"];
+
+/// The names that a program may import from a task which does not define them.
+const OPTIONAL_NAMES: [&str; 3] = ["prompt", "score", HELD];
+
+/// The name of the training rows of a task that has only held-out rows. No run reads them.
+const STAND_IN_ROWS: &str = "_rows";
 
 impl Sema<'_> {
     /// Whether an import of the program names its task: `task.sums`, or a file from which it takes the step's rows.
@@ -36,7 +44,11 @@ impl Sema<'_> {
         self.task_failed_to_load |= !is_linked;
         for name in &import.names {
             // Datasets and rewards are not lowered yet. They stay `Def::FromTask` until `export_task_items`.
-            let defs = if is_linked { self.each_task(|sema| sema.task_export(name)) } else { vec![] };
+            let defs = match self.mixing {
+                _ if !is_linked => vec![],
+                Some(_) => self.each_trained_task(|sema| sema.task_export(name)),
+                None => vec![self.task_export(name)],
+            };
             let def = defs.into_iter().reduce(|first, other| other.and(first)).flatten();
             self.define(PROGRAM, name, def.unwrap_or(Def::Poison));
         }
@@ -55,8 +67,8 @@ impl Sema<'_> {
             |item: &Item| matches!(item.kind, ItemKind::Step(_) | ItemKind::Model(_) | ItemKind::Bad(None));
 
         let is_task = items.iter().any(is_task_item) && !items.iter().any(is_program_item);
-        if self.task.is_none() && is_task && self.first_data(PROGRAM).is_some() {
-            self.task = self.task_of(PROGRAM, Span::default());
+        if self.task.is_none() && is_task && self.declared_data(PROGRAM).next().is_some() {
+            self.task = self.task_of(PROGRAM, Span::default(), Purpose::Evaluation);
         }
     }
 
@@ -181,7 +193,8 @@ impl Sema<'_> {
         }
 
         let module = self.load_task(name, span)?;
-        self.task = Some(Task { is_chosen: name != default_task, imported_rows, ..self.task_of(module, span)? });
+        self.task =
+            Some(Task { is_chosen: name != default_task, imported_rows, ..self.task_of(module, span, self.purpose)? });
         self.check_task_items(module);
         Some(())
     }
@@ -213,10 +226,25 @@ impl Sema<'_> {
     }
 
     /// Builds the task of a module, and adds a `held` dataset to it if the run asks for one.
-    pub(super) fn task_of(&mut self, module: usize, imported_at: Span) -> Option<Task> {
+    pub(super) fn task_of(&mut self, module: usize, imported_at: Span, purpose: Purpose) -> Option<Task> {
+        // The step is lowered for any purpose, and takes the types of its columns from the training rows.
+        let only_held = self.declared_data(module).next().filter(|_| self.first_data(module).is_none()).cloned();
+        if let Some(held) = only_held.as_ref().filter(|_| purpose == Purpose::Evaluation) {
+            self.add_dataset_like(module, held, STAND_IN_ROWS);
+        }
+
         let Some(rows) = self.first_data(module).cloned() else {
-            let message = format!("`{}` is not a task: it has no rows", self.modules[module].name);
-            let help = "declare them, as in `data prompts = csv(\"mine.csv\") { prompt: chat }`";
+            let name = &self.modules[module].name;
+            let (message, help) = match only_held {
+                Some(_) => (
+                    format!("`{name}` has only held-out rows, so it cannot be trained on"),
+                    "declare training rows too; or only evaluate it, with `--iterations 0` or a share of 0 in `mix=`",
+                ),
+                None => (
+                    format!("`{name}` is not a task: it has no rows"),
+                    "declare them, as in `data prompts = csv(\"mine.csv\") { prompt: chat }`",
+                ),
+            };
             return if self.failed() {
                 None
             } else {
@@ -225,12 +253,8 @@ impl Sema<'_> {
         };
 
         // Any task takes `held=`, with the columns of its training rows.
-        let mut items = self.modules[module].file.items.iter().chain(&self.modules[PROGRAM].file.items);
-        let has_held = items.any(|item| replaceable(item).is_some_and(|(name, _)| name.text == HELD));
-        if !has_held && self.override_value(HELD).is_some() {
-            let held = ast::Data { name: Name { text: HELD.into(), ..rows.name }, ..rows.clone() };
-            let item = Item { span: rows.name.span, doc: None, kind: ItemKind::Data(held) };
-            Rc::make_mut(&mut self.modules[module].file).items.push(item);
+        if !self.declares_held(module) && self.override_value(HELD).is_some() {
+            self.add_dataset_like(module, &rows, HELD);
         }
 
         let defaults = self.load_declarations("std.task")?;
@@ -246,6 +270,40 @@ impl Sema<'_> {
             divergence_evaluation: None,
             has_plain_prompt: false,
         })
+    }
+
+    /// Makes the declared rows of a watched task its held-out rows, if it has no others and no evaluation of its own.
+    pub(super) fn evaluate_training_rows(&mut self, module: usize) -> Option<()> {
+        let rows = self.first_data(module)?.clone();
+        let has_evaluation = self.modules[module].file.items.iter().any(|item| matches!(item.kind, ItemKind::Eval(_)));
+        let is_replaced = self.overrides.iter().any(|given| given.item() == rows.name.text);
+        if !self.declares_held(module) && !has_evaluation && !is_replaced {
+            self.add_dataset_like(module, &rows, HELD);
+        }
+        Some(())
+    }
+
+    /// Whether a task or the program has an item named `held`.
+    fn declares_held(&self, module: usize) -> bool {
+        let mut items = self.modules[module].file.items.iter().chain(&self.modules[PROGRAM].file.items);
+        items.any(|item| replaceable(item).is_some_and(|(name, _)| name.text == HELD))
+    }
+
+    /// Adds a copy of a dataset's declaration to a module, under another name.
+    fn add_dataset_like(&mut self, module: usize, original: &ast::Data, name: &str) {
+        let copy = ast::Data { name: Name { text: name.into(), ..original.name }, ..original.clone() };
+        let item = Item { span: original.name.span, doc: None, kind: ItemKind::Data(copy) };
+        Rc::make_mut(&mut self.modules[module].file).items.push(item);
+    }
+
+    /// Whether an evaluation of the program reads an imported name that the current task lacks, which only a watched task may.
+    pub(crate) fn reads_missing_name(&self, eval: &ast::Eval) -> bool {
+        let is_of_program = self.modules.module_of(eval.over.span) == PROGRAM;
+        let imported = self.modules[PROGRAM].names.iter().filter(|(_, (def, _))| matches!(def, Def::FromTask));
+        let mut missing = imported.map(|(name, _)| name.as_str()).filter(|name| {
+            !OPTIONAL_NAMES.contains(name) && *name != DATA_SOURCE && self.task_definition(name).is_none()
+        });
+        is_of_program && self.is_task_watched() && missing.any(|name| reads(eval, name))
     }
 
     pub(super) fn check_task_items(&mut self, module: usize) {
@@ -279,7 +337,7 @@ impl Sema<'_> {
         // unless that declares the column or has the user's rows.
         let has_user_rows = self.override_of(self.override_name(&task.rows.name.text)).is_some();
         let is_named_by_task = name.text == DATA_SOURCE && (self.mixing.is_some() || !has_user_rows);
-        let is_optional = ["prompt", "score", HELD].contains(&&*name.text) || is_named_by_task;
+        let is_optional = OPTIONAL_NAMES.contains(&&*name.text) || is_named_by_task;
         if is_optional || task.imported_rows.as_ref() == Some(&name.text) || self.task_definition(&name.text).is_some()
         {
             return Some(Def::FromTask);
@@ -323,8 +381,12 @@ impl Sema<'_> {
     }
 
     fn first_data(&self, module: usize) -> Option<&ast::Data> {
-        self.modules[module].file.items.iter().find_map(|item| match &item.kind {
-            ItemKind::Data(data) if data.name.text != HELD => Some(data),
+        self.declared_data(module).find(|data| data.name.text != HELD)
+    }
+
+    fn declared_data(&self, module: usize) -> impl Iterator<Item = &ast::Data> {
+        self.modules[module].file.items.iter().filter_map(|item| match &item.kind {
+            ItemKind::Data(data) => Some(data),
             _ => None,
         })
     }

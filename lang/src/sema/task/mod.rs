@@ -157,7 +157,7 @@ impl Sema<'_> {
         let example_file = self.task_file().filter(|_| is_shipped_library(&self.modules[module].name));
         let is_held_given = self.override_value(HELD).is_some();
         let is_evaluation = |item: &ast::Item| match &item.kind {
-            ItemKind::Eval(_) if Some(item.span) == divergence_evaluation => false,
+            ItemKind::Eval(eval) if Some(item.span) == divergence_evaluation || self.reads_missing_name(eval) => false,
             ItemKind::Eval(eval) => eval.over.text == HELD || !is_held_given || Some(item.span.file) != example_file,
             _ => false,
         };

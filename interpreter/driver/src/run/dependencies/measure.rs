@@ -87,7 +87,7 @@ impl<'a> Measures<'a> {
 
     /// A model that judges, such as a reward model, a teacher or a reference. It is none for one that the program trains.
     fn fixed_model(&self, id: ModelId) -> Option<Scorer> {
-        if self.graph.changes(id) || self.graph.model(id).optim.is_some() {
+        if self.graph.is_written_as_trained(id) {
             return None;
         }
         let checkpoint = self.graph.head(id).checkpoint().unwrap_or_default();

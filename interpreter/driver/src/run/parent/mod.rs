@@ -36,7 +36,7 @@ pub(super) fn compare(run: &Validated, job: &Job, current: &BTreeSet<Input>, rep
 
 /// The run that has saved the checkpoint of the first model which a job trains.
 fn trainer_of_base(graph: &Graph, job: &Job) -> Option<RunDir> {
-    let trained = (0..graph.models.len()).find(|model| graph.changes(ModelId(*model as u32)))?;
+    let trained = (0..graph.models.len()).find(|model| graph.is_written_as_trained(ModelId(*model as u32)))?;
     let start = job.adapters.get(trained).and_then(Option::as_ref).or(job.checkpoints.get(trained))?;
     Some(RunDir::new(short_path(SavedModel::find(Path::new(start)).ok()?.run)))
 }

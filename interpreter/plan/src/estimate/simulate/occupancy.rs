@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rlhf_graph::{Dtype, ModelId, NodeId, Scope};
+use rlhf_graph::{Dtype, ModelId, NodeId};
 
 use super::reshardings::Reshardings;
 use super::{Call, Calls, Resharding};
@@ -129,12 +129,12 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
     let graph = workload.graph;
     let models = |id: NodeId| {
         let node = graph.dag.node(id);
-        let evaluated = if node.scope == Scope::Step { None } else { workload.model(id) };
+        let evaluated = if graph.is_timed(node.scope) { None } else { workload.model(id) };
         evaluated.into_iter().chain(node.kind.other_models()).map(move |model| (id, model))
     };
 
     let eval = |(id, model): (NodeId, ModelId)| {
-        let similar_node = placement::like(graph, id);
+        let similar_node = if graph.only_evaluates() { Some(id) } else { graph.similar_step_call(id) };
 
         // Without a similar call, use the widest TP that a machine allows, and one pipeline stage per machine.
         let shape = &workload.shapes[model.0 as usize];

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use rlhf_comm::Combine;
-use rlhf_formats::eval_row::{EvalRow, by_prompt, standard_error};
+use rlhf_formats::eval_row::standard_error;
 use rlhf_graph::{AxisId, ExprRef, Graph, Metric, NodeKind, Scope};
 use tch::Tensor;
 
@@ -16,16 +16,16 @@ use crate::frame::Frame;
 use crate::setup::Setup;
 use crate::value::{Value, align};
 
-/// Makes every standard error along `axis` count each prompt once. Only rank 0 has `rows`. Collective over the section.
+/// Makes every standard error along `axis` count each prompt once. Only rank 0 has the `numbers` of the rows' prompts, in order of
+/// appearance. `graph` is that of the frame. Collective over the section.
 pub(super) fn count_prompts_once(
     setup: &Setup,
-    eval: usize,
-    axis: AxisId,
-    rows: &[EvalRow],
+    graph: &Graph,
+    (eval, axis): (usize, AxisId),
+    numbers: &[usize],
     frame: &mut Frame,
 ) -> Result<()> {
-    let graph = setup.graph;
-    let prompts = prompt_numbers(rows, axis, &frame.env)?;
+    let prompts = on_all_ranks(numbers, axis, &frame.env)?;
     if prompts.iter().copied().eq(0..prompts.len()) {
         return Ok(());
     }
@@ -84,12 +84,10 @@ fn update_names(graph: &Graph, eval: usize, formula: ExprRef, env: &mut Env) -> 
     Ok(())
 }
 
-/// The number of each row's prompt, in order of appearance, on all ranks of the section.
-fn prompt_numbers(rows: &[EvalRow], axis: AxisId, env: &Env) -> Result<Vec<usize>> {
-    let mut numbers = vec![0; env.shapes.length(axis)?];
-    for (number, copies) in (0i64..).zip(by_prompt(&Vec::from_iter(rows))) {
-        copies.into_iter().for_each(|row| numbers[row] = number);
-    }
+/// Gives all ranks of the section the number per row that rank 0 has.
+fn on_all_ranks(known: &[usize], axis: AxisId, env: &Env) -> Result<Vec<usize>> {
+    let mut numbers = Vec::from_iter(known.iter().map(|number| *number as i64));
+    numbers.resize(env.shapes.length(axis)?, 0);
     let numbers = Vec::<i64>::try_from(env.shapes.all_reduce(&Tensor::from_slice(&numbers), Combine::Sum))?;
     Ok(numbers.into_iter().map(|number| number as usize).collect())
 }

@@ -19,6 +19,7 @@ use crate::value::Value;
 const MAX_DEPTH: usize = 32;
 
 /// A row's part of a metric. The metric is Σ weight·value / Σ weight.
+#[derive(Clone, Copy)]
 pub struct RowMean {
     pub value: Option<f64>,
     pub weight: f64,
@@ -131,37 +132,48 @@ impl Analysis<'_> {
         Ok(form)
     }
 
-    /// Reduces the elements of each row. Unscored responses are left out, and any other NaN leaves its row without a value.
     fn reduce(&mut self, op: Reduce, reduction: ExprRef) -> Result<Form> {
         let graph = self.graph;
-        let operand = graph.expr(reduction).args[0];
-        let ty = &graph.expr(operand).ty;
-        let Some(&axis) = ty.axes.iter().find(|axis| graph.origin(**axis) == self.rows) else { return Ok(Form::Other) };
-        if !matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool) || !self.env.knows(graph, operand) {
+        let Some(RowSums { sums, counts }) = sums(graph, reduction, self.rows, self.env)? else {
             return Ok(Form::Other);
-        }
-
-        let elements = expr::eval_kept(graph, operand, self.env)?;
-        let shapes = &self.env.shapes;
-        // `top` along the rows may choose other rows for each position of another axis.
-        if shapes.positions(axis, self.rows).is_err() {
-            return Ok(Form::Other);
-        }
-
-        let mut numbers = elements.tensor()?.f_to_kind(Kind::Double)?;
-        let is_none = numbers.f_isnan()?;
-        if self.env.skips_none(graph, reduction) {
-            numbers = numbers.f_masked_fill(&is_none, 0.0)?;
-        }
-        let by_row =
-            |numbers: &Tensor| expr::sum_by_row(&Value::num(elements.axes.clone(), numbers), axis, self.rows, shapes);
-        let sums = by_row(&numbers)?;
-        let counts = by_row(&is_none.f_logical_not()?.f_to_kind(Kind::Double)?)?;
-
+        };
         Ok(match op {
             Reduce::Mean => Form::Mean { sums, weights: counts },
-            Reduce::Count if ty.elem != Elem::Bool => Form::Sum(counts),
+            Reduce::Count if graph.expr(graph.expr(reduction).args[0]).ty.elem != Elem::Bool => Form::Sum(counts),
             _ => Form::Sum(sums),
         })
     }
+}
+
+/// The sum and the number of the elements that a reduction has in each row.
+#[derive(Default)]
+pub struct RowSums {
+    pub sums: Vec<f64>,
+    pub counts: Vec<f64>,
+}
+
+/// Reduces the elements of each row along `rows`; `None` if they do not belong to rows. Unscored responses are left out, and any
+/// other NaN leaves its row without a value. Collective.
+pub fn sums(graph: &Graph, reduction: ExprRef, rows: AxisId, env: &mut Env) -> Result<Option<RowSums>> {
+    let operand = graph.expr(reduction).args[0];
+    let ty = &graph.expr(operand).ty;
+    let Some(&axis) = ty.axes.iter().find(|axis| graph.origin(**axis) == rows) else { return Ok(None) };
+    if !matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool) || !env.knows(graph, operand) {
+        return Ok(None);
+    }
+
+    let elements = expr::eval_kept(graph, operand, env)?;
+    let shapes = &env.shapes;
+    // `top` along the rows may choose other rows for each position of another axis.
+    if shapes.positions(axis, rows).is_err() {
+        return Ok(None);
+    }
+
+    let mut numbers = elements.tensor()?.f_to_kind(Kind::Double)?;
+    let is_none = numbers.f_isnan()?;
+    if env.skips_none(graph, reduction) {
+        numbers = numbers.f_masked_fill(&is_none, 0.0)?;
+    }
+    let by_row = |numbers: &Tensor| expr::sum_by_row(&Value::num(elements.axes.clone(), numbers), axis, rows, shapes);
+    Ok(Some(RowSums { sums: by_row(&numbers)?, counts: by_row(&is_none.f_logical_not()?.f_to_kind(Kind::Double)?)? }))
 }

@@ -56,6 +56,7 @@ impl Build {
                 inspection: Default::default(),
                 reward_record: Default::default(),
                 imports: vec![],
+                removed_step: None,
             },
             names: HashMap::new(),
         }

@@ -1,6 +1,7 @@
 //! The items of a mixture: its list of tasks, their shares, the dataset that joins their rows, and their evaluations.
 
 use crate::ast::{ItemKind, Name};
+use crate::compile::Purpose;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{Column, Data, DataFormat, DataId, Elem, MixedTask, Mixture, NO_DATA, name_in_mixture};
 use crate::sema::task::{HELD, Task, measure::MEASURE};
@@ -42,6 +43,13 @@ pub fn task_name(entry: &str) -> String {
     stem.replace(|c: char| !c.is_alphanumeric(), "_")
 }
 
+/// The numbers of `2,1` or `2:1`, if there is one for each task and not all are 0.
+fn parse_weights(list: &str, tasks: usize) -> Option<Vec<f64>> {
+    let is_valid = |weight: &f64| *weight == 0.0 || (1e-9..=1e9).contains(weight);
+    let weights = list.split([',', ':']).map(|weight| weight.trim().parse().ok().filter(is_valid));
+    weights.collect::<Option<Vec<f64>>>().filter(|all| all.len() == tasks && all.iter().any(|weight| *weight > 0.0))
+}
+
 impl Sema<'_> {
     /// Loads the tasks of `task=a,b`, which is written at `span`.
     pub(in crate::sema::task) fn link_mixture(
@@ -55,20 +63,28 @@ impl Sema<'_> {
         self.check_task_names(&names, span)?;
         self.check_shared_rows(imported_rows.as_deref(), names[0])?;
 
+        let modules = entries.iter().map(|entry| self.load_task(entry, span)).collect::<Option<Vec<_>>>()?;
+        // `shares` reports a list that is wrong.
+        let weights = self.given_mix(&modules).and_then(|list| parse_weights(list, modules.len()));
+
         let mut members = vec![];
-        for (index, entry) in entries.iter().enumerate() {
-            let module = self.load_task(entry, span)?;
+        for (index, module) in modules.into_iter().enumerate() {
+            let is_watched = weights.as_ref().is_some_and(|weights| weights[index] == 0.0);
+            let purpose = if is_watched { Purpose::Evaluation } else { self.purpose };
             let visible = overrides_of_task(&self.overrides, &names, index);
             let all = std::mem::replace(&mut self.overrides, visible);
-            let task = self.task_of(module, span);
+            if is_watched {
+                self.evaluate_training_rows(module);
+            }
+            let task = self.task_of(module, span, purpose);
             self.overrides = all;
 
             self.check_task_items(module);
             let task = Task { is_chosen: true, imported_rows: imported_rows.clone(), ..task? };
-            members.push(Member { name: names[index].into(), module, task });
+            members.push(Member { name: names[index].into(), module, is_watched, task });
         }
 
-        self.task = Some(members.first()?.task.clone());
+        self.task = Some(members.iter().find(|member| !member.is_watched)?.task.clone());
         self.mixing = Some(Mixing { members, current: None, overrides: vec![] });
         Some(())
     }
@@ -139,10 +155,23 @@ impl Sema<'_> {
             sema.evaluate_imported_rows();
             sema.task_evaluations();
             sema.evaluate_measure();
+            if sema.is_task_watched() && sema.graph.evals.len() == first && !sema.failed() {
+                sema.refuse_unevaluated_task();
+            }
             first..sema.graph.evals.len()
         });
         let tasks = self.graph.mixture.iter_mut().flat_map(|mixture| &mut mixture.tasks);
         tasks.zip(evaluations).for_each(|(task, evals)| task.evals = evals);
+    }
+
+    /// E042 for a watched task without an evaluation.
+    fn refuse_unevaluated_task(&mut self) -> Option<()> {
+        let task = self.current_task()?;
+        let message = format!("the task `{task}` has a share of 0 and no evaluation, so it would have no effect");
+        let help = format!(
+            "give it rows and a reward, as in `{task}.held=FILE {task}.score=reward.py:score`, or leave it out"
+        );
+        self.refuse_override(MIX, Diagnostic::bare(Code::TaskMismatch, message).help(help))
     }
 
     /// Lowers the program's evaluations of the datasets that it imports, with those of the current task.
@@ -161,28 +190,29 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// The shares of `mix=2,1` or `mix=2:1`, which add up to 1. A param named `mix` takes the value for itself.
+    /// The value of `mix=`, unless a param of the program or of the tasks' `modules` has that name.
+    fn given_mix(&self, modules: &[usize]) -> Option<&str> {
+        let is_param = modules.iter().chain(&[PROGRAM]).any(|module| self.modules.declaration(*module, MIX).is_some());
+        self.override_value(MIX).filter(|_| !is_param)
+    }
+
+    /// The shares of `mix=`, which add up to 1.
     fn shares(&mut self, tasks: usize, span: Span) -> Option<Vec<f64>> {
-        let mut modules = self.task_modules().into_iter().chain([PROGRAM]);
-        if modules.any(|module| self.modules.declaration(module, MIX).is_some()) {
-            return None;
-        }
-        let list = self.override_value(MIX)?.to_string();
+        let list = self.given_mix(&self.task_modules())?.to_string();
         self.record_override(&Name { text: MIX.into(), span }, "option", "The shares of the tasks.".into());
 
-        let parse = |weight: &str| weight.trim().parse().ok().filter(|weight: &f64| (1e-9..=1e9).contains(weight));
-        match list.split([',', ':']).map(parse).collect::<Option<Vec<f64>>>() {
-            Some(weights) if weights.len() == tasks => {
-                let total: f64 = weights.iter().sum();
-                Some(weights.iter().map(|weight| weight / total).collect())
-            }
-            _ => {
-                let message = format!("`{MIX}={list}` is not one positive number for each of the {tasks} tasks");
-                let rest = vec!["1"; tasks - 1];
-                let help = format!("as in `{MIX}=2,{}`, or `{MIX}=2:{}` in a sweep", rest.join(","), rest.join(":"));
-                self.refuse_override(MIX, Diagnostic::bare(Code::BadValue, message).help(help))
-            }
-        }
+        let Some(weights) = parse_weights(&list, tasks) else {
+            let message = format!("`{MIX}={list}` is not one share for each of the {tasks} tasks");
+            let rest = vec!["1"; tasks - 1];
+            let help = format!(
+                "as in `{MIX}=2,{}`, or `{MIX}=2:{}` in a sweep; a task with 0 is only evaluated, and at least one share is above 0",
+                rest.join(","),
+                rest.join(":")
+            );
+            return self.refuse_override(MIX, Diagnostic::bare(Code::BadValue, message).help(help));
+        };
+        let total: f64 = weights.iter().sum();
+        Some(weights.iter().map(|weight| weight / total).collect())
     }
 
     /// Refuses names by which overrides and metrics could not tell a task from another, or from an item of the program.

@@ -29,6 +29,8 @@ pub(crate) struct Mixing {
 struct Member {
     name: String,
     module: usize,
+    /// Whether its share is 0, so that only its evaluations are lowered.
+    is_watched: bool,
     /// The task's state. While the task is current, this has changed places with [`Sema::task`], which otherwise holds the state
     /// of the mixture as a whole.
     task: Task,
@@ -43,6 +45,11 @@ impl Sema<'_> {
 
     pub(crate) fn current_task_index(&self) -> Option<usize> {
         self.mixing.as_ref()?.current
+    }
+
+    /// Whether the current task has a share of 0.
+    pub(crate) fn is_task_watched(&self) -> bool {
+        self.mixing.as_ref().is_some_and(|mixing| mixing.current.is_some_and(|index| mixing.members[index].is_watched))
     }
 
     /// Whether the run has a mixture, and none of its tasks is current.
@@ -84,6 +91,11 @@ impl Sema<'_> {
             })
         };
         (0..count).map(lower_one).collect()
+    }
+
+    /// [`Sema::each_mixed_task`] without the watched ones.
+    pub(crate) fn each_trained_task<T>(&mut self, mut lower: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        self.each_mixed_task(|sema| (!sema.is_task_watched()).then(|| lower(sema))).into_iter().flatten().collect()
     }
 
     /// Calls `lower` for the run's only task, or for each task of its mixture.

@@ -7,6 +7,8 @@ use crate::sema::names::tree::mentions;
 use crate::sema::{Def, PROGRAM, Sema};
 use crate::settings::Setting;
 
+use super::Member;
+
 /// The setting that limits the tokens of a response.
 const LIMIT: &str = "limit";
 
@@ -28,12 +30,12 @@ impl Sema<'_> {
         mixing.current.filter(|_| self.override_of(name).is_some())
     }
 
-    /// The `limit` that the program of a mixture reads, which is the largest among its tasks. `None` for other params.
+    /// The `limit` that the program of a mixture reads, which is the largest among its trained tasks. `None` for other params.
     pub(crate) fn longest_limit(&mut self, name: &str) -> Option<Const> {
         if name != LIMIT || !self.is_between_tasks() {
             return None;
         }
-        let limits = self.each_mixed_task(|sema| sema.setting_value(LIMIT));
+        let limits = self.each_trained_task(|sema| sema.setting_value(LIMIT));
         limits.into_iter().flatten().max_by_key(|limit| limit.number().map(|tokens| tokens as u64))
     }
 
@@ -107,9 +109,10 @@ impl Sema<'_> {
         name == LIMIT || is_declared(name) || follows_own
     }
 
-    /// The indices of the tasks that declare a param.
+    /// The indices of the trained tasks that declare a param. A watched task sets nothing for the whole run.
     fn tasks_declaring(&self, name: &str) -> Vec<usize> {
-        let modules = self.task_modules().into_iter().enumerate();
-        modules.filter(|(_, module)| self.modules.declaration(*module, name).is_some()).map(|(task, _)| task).collect()
+        let members = self.mixing.iter().flat_map(|mixing| &mixing.members).enumerate();
+        let declares = |member: &Member| !member.is_watched && self.modules.declaration(member.module, name).is_some();
+        members.filter(|(_, member)| declares(member)).map(|(task, _)| task).collect()
     }
 }

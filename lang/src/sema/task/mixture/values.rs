@@ -61,7 +61,7 @@ impl Sema<'_> {
         span: Span,
         mut lower: impl FnMut(&mut Self) -> Option<T>,
     ) -> Option<Vec<(ExprRef, T)>> {
-        let results = self.each_mixed_task(|sema| {
+        let results = self.each_trained_task(|sema| {
             let earlier = sema.diagnostics.len();
             let result = lower(sema);
             sema.blame_chosen_task(earlier);
@@ -110,7 +110,7 @@ impl Sema<'_> {
 
     /// Refuses `by` or `weight` on the rows of a mixture with `mix=`. Each would decide alone which rows come next.
     pub(crate) fn refuse_priority_with_shares(&mut self, data: DataId, word: &Name) -> Option<()> {
-        if !self.is_mixture(data) || self.graph.mixed_tasks().iter().all(|task| task.share.is_none()) {
+        if !self.is_mixture(data) || self.graph.trained_tasks().filter(|task| task.share.is_some()).count() < 2 {
             return Some(());
         }
         let message = format!("`{}` chooses the rows of this program, so `mix=` cannot give their shares", word.text);
