@@ -80,7 +80,7 @@ class Samples(Benchmarks):
         self.assertRegex(often, r"± 0\.\d+ in held_reward .*10 prompts asked 40 times.*too few prompts")
         self.assertNotRegex(often, "standard_error|pass@")
 
-    def test_standard_error_counts_prompts_in_any_formula(self):
+    def test_standard_error_counts_prompts_and_an_own_formula_counts_rows(self):
         write_rows("copies.jsonl", rows(range(5, 15)) * 4)
         Path("errors.rlhf").write_text("""
 use std.settings { standard_error }
@@ -96,20 +96,8 @@ eval every 1 over held[H] {
   x = sum(lp, T)
   error = standard_error(x, H)
   log x: mean(x), noise: error, upper: mean(x) + 2 * error, unlogged: standard_error(3 * x, H) ^ 2
-  log textbook: std(x, H) / sqrt(count(x, H)), bound: 0.5 / sqrt(count(x, H))
-  spread = std(x, H)
-  n = count(x, H)
-  log margin: 1.96 * spread / sqrt(n), root: sqrt(var(x, H) / count(x, H)), t: mean(x) * n ^ 0.5 / spread
-  log squares: sqrt(sum((x - mean(x)) ^ 2) / (n * (n - 1))), moments: sqrt((mean(x * x) - mean(x) ^ 2) / (n - 1))
-  log biased: var(x, H) / n * (n - 1), one: error * sqrt(n) / spread, total: n * error, fixed: spread / sqrt(40)
-  above = if x > mean(x) then 1 else 0
-  p = mean(x > mean(x))
-  log binomial: sqrt(p * (1 - p) / (n - 1)), spread: spread, per_row: spread / n, flags: standard_error(above, H)
-  log wilson: sqrt(p * (1 - p) / n + 0.96 / n ^ 2), power: 0.5 / n ^ 0.5, shrunk: var(x, H) - var(x, H) / n
-  lower = mean(x) - 2 * error
-  log scaled: lower * n / count(index(H), H), t_lower: lower * sqrt(n) / spread, both: error * lower * sqrt(n)
-  log mirrored: sqrt(sum((mean(x) - x) ^ 2) / n / max(1, n - 1)), per_token: mean(x / sqrt(count(lp, T)))
-  log keyed: max(std(x, H, by: above) / sqrt(count(x, H, by: above))), summed: spread / sqrt(sum(above))
+  log flags: standard_error(if x > mean(x) then 1 else 0, H), nested: standard_error(x / error, H)
+  log standard_error: std(x, H) / sqrt(count(x, H))
 }
 """)
         run = self.train("errors.rlhf", "--iterations=0", "--ranks=2")
@@ -117,25 +105,16 @@ eval every 1 over held[H] {
         mean = statistics.mean(values)
         error = statistics.stdev(values) / 10**0.5
         expected = {
-            **dict.fromkeys(["noise", "textbook", "root", "squares", "moments", "mirrored"], error),
-            **dict.fromkeys(["binomial", "flags"], statistics.stdev(float(x > mean) for x in values) / 10**0.5),
+            "noise": error,
+            "flags": statistics.stdev(float(x > mean) for x in values) / 10**0.5,
             "upper": mean + 2 * error,
             "unlogged": 9 * error**2,
-            "margin": 1.96 * error,
-            **dict.fromkeys(["biased", "shrunk"], statistics.pvariance(values)),
-            "one": 1,
-            "total": 40 * error,
-            "t": mean / error,
-            "scaled": mean - 2 * error,
-            "t_lower": mean / error - 2,
-            "both": statistics.stdev(values * 4) * (mean - 2 * error),
-            "spread": statistics.stdev(values * 4),
-            "per_row": statistics.stdev(values * 4) / 40,
+            "nested": 1,
+            "standard_error": statistics.stdev(values * 4) / 40**0.5,
         }
         for name, value in expected.items():
             self.assertAlmostEqual(run.evals[0][name], value, delta=5e-6 * max(1, abs(value)), msg=name)
-        warned = re.findall(r"if `(\w+)` is a margin", str(run.diagnostics))
-        self.assertEqual(warned, ["bound", "fixed", "wilson", "power", "keyed", "summed"])
+        self.assertEqual(re.findall(r"`(\w+)` is too small", str(run.diagnostics)), ["standard_error"])
 
     def test_gain_agrees_with_the_means_if_samples_are_unscored(self):
         words = ["score=reward.py:partial", "score.unscored=true", "held=held.jsonl", "eval_samples=8"]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::display::number::count;
 use crate::source::Span;
-use crate::{Graph, HELD_MEASURE, Metric, NodeKind, Scope};
+use crate::{AxisId, ExprRef, Graph, HELD_MEASURE, Metric, NodeKind, Scope};
 
 /// The metrics for which the manual promises a pass@k, whatever their formula.
 const NAMED_SCORES: [&str; 3] = [HELD_MEASURE, "held_reward", "accuracy"];
@@ -26,6 +26,24 @@ pub struct Eval {
     /// The value of `eval_samples=`, if it is above 1. The axis of the rows has that many copies of each.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub samples: Option<NonZeroUsize>,
+}
+
+/// A call of `std.settings.standard_error`. An evaluation counts the copies of a prompt once in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandardError {
+    /// The result of the call.
+    pub expr: ExprRef,
+    /// The values whose mean has this error.
+    pub sample: ExprRef,
+    /// The axis of that mean.
+    pub rows: AxisId,
+}
+
+impl StandardError {
+    /// Its expressions, for a pass that renumbers them.
+    pub fn exprs(&mut self) -> [&mut ExprRef; 2] {
+        [&mut self.expr, &mut self.sample]
+    }
 }
 
 impl Eval {

@@ -43,7 +43,7 @@ use serde::{Deserialize, Serialize};
 pub use dag::{Dag, NodeId};
 pub use data_part::DataPart;
 pub use engine::{Engine, EngineKind, Served, ServedModel, Transfer, url_mistake};
-pub use eval::Eval;
+pub use eval::{Eval, StandardError};
 pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::{DataFormat, listed_paths};
 pub use functions::{Builtin, Reduce, TextOp, Unary};
@@ -132,6 +132,9 @@ pub struct Graph {
     pub metrics: Vec<Metric>,
     /// The evaluations.
     pub evals: Vec<Eval>,
+    /// The calls of `standard_error`, whose bodies are inlined.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standard_errors: Vec<StandardError>,
     /// The program's `place` block.
     pub place: Option<WrittenPlan>,
     /// Imported functions in use, such as `std.kl.k3`. For display only: their bodies are inlined.

@@ -131,6 +131,7 @@ fn graph_hash(graph: &Graph, exprs: &[u64]) -> u64 {
         dag: Default::default(),
         inspection: Default::default(),
         reward_record: Default::default(),
+        standard_errors: vec![],
         ..graph.clone()
     };
     let metrics = rest.metrics.iter_mut().chain(rest.evals.iter_mut().flat_map(|eval| &mut eval.metrics));

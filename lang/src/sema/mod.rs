@@ -383,6 +383,7 @@ fn empty_graph(name: &str) -> Graph {
         dag: Dag::default(),
         metrics: vec![],
         evals: vec![],
+        standard_errors: vec![],
         assertions: vec![],
         inspection: Default::default(),
         reward_record: Default::default(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
     AxisId, Case, Edge, ExprRef, Forward, ForwardOutput, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority,
-    RolloutId, Scope, ValueId,
+    RolloutId, Scope, StandardError, ValueId,
 };
 use crate::sema::Sema;
 use crate::sema::rollouts::roles::prefer_trained;
@@ -245,6 +245,8 @@ pub(super) fn compact(mut nodes: Vec<Node>, graph: &mut Graph, dead_maps: &BTree
     graph.assertions.iter_mut().for_each(|assertion| renumber_expr(&mut assertion.condition));
     graph.reward_record.rollouts.retain(|score| new_expr.contains_key(&score.expr));
     graph.reward_record.rollouts.iter_mut().for_each(|score| renumber_expr(&mut score.expr));
+    graph.standard_errors.retain(|error| new_expr.contains_key(&error.expr) && new_expr.contains_key(&error.sample));
+    graph.standard_errors.iter_mut().flat_map(StandardError::exprs).for_each(renumber_expr);
     renumber_metrics(&mut graph.metrics);
     graph.evals.iter_mut().for_each(|e| renumber_metrics(&mut e.metrics));
     for m in &mut graph.models {

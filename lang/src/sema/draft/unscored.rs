@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::graph::{Binary, Elem, Expr, ExprRef, Graph, NodeKind, Op, Reduce, Type, Unary, ValueId};
+use crate::graph::{Binary, Elem, Expr, ExprRef, Graph, NodeKind, Op, Reduce, StandardError, Type, Unary, ValueId};
 
 use super::finish::renumber;
 
@@ -50,6 +50,9 @@ pub(crate) fn add_masks(graph: &mut Graph) {
     }
     for assertion in &mut graph.assertions {
         assertion.condition = masked.new_id(assertion.condition);
+    }
+    for expr in graph.standard_errors.iter_mut().flat_map(StandardError::exprs) {
+        *expr = masked.new_id(*expr);
     }
     for reward in &mut graph.reward_record.rollouts {
         reward.expr = masked.new_id(reward.expr);

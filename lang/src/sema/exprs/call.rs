@@ -2,7 +2,7 @@
 
 use crate::ast::{Arg, AxisBinder, AxisPattern, Expr, Fn, Name, TypeKind};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
+use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput, StandardError};
 use crate::sema::params::settings::SettingsBuiltin;
 use crate::sema::{CallSite, Def, Env, LocalKind, PRELUDE, Sema, Val, describe};
 use crate::source::Span;
@@ -222,7 +222,19 @@ impl Sema<'_> {
         let val = val.filter(|val| self.check_result_type(function, val, &axes).is_some());
         self.inlining.call_sites.pop();
         self.inlining.stack.pop();
+
+        if self.modules.settings == Some(module) && function.name.text == "standard_error" {
+            self.record_standard_error(val.as_ref()?, function, &mut callee_env);
+        }
         val
+    }
+
+    /// Records a call of `standard_error`, from its result and the scope of its body.
+    fn record_standard_error(&mut self, result: &Val, function: &Fn, env: &mut Env) {
+        let arguments = function.params.iter().filter_map(|param| Some(env.find(&param.name.text)?.val.clone()));
+        if let (&Val::Expr(expr), &[Val::Expr(sample), Val::Axis(rows)]) = (result, &Vec::from_iter(arguments)[..]) {
+            self.graph.standard_errors.push(StandardError { expr, sample, rows });
+        }
     }
 
     fn check_no_recursion(&mut self, module: usize, item: usize, callee: &Name) -> Option<()> {

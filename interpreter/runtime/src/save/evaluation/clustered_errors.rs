@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 
 use rlhf_comm::Combine;
 use rlhf_formats::eval_row::standard_error;
-use rlhf_graph::{AxisId, ExprRef, Graph, Metric, NodeKind, Scope};
+use rlhf_graph::{AxisId, ExprRef, Graph, Metric, NodeKind, Scope, StandardError};
+use rlhf_plan::job::STANDARD_ERROR;
 use tch::Tensor;
 
-use super::error_formulas::{Formulas, StandardError};
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
@@ -30,52 +30,37 @@ pub(super) fn count_prompts_once(
         return Ok(());
     }
 
-    let env = &mut frame.env;
+    let mut errors = BTreeMap::new();
+    let mut readers = vec![];
     for metric in &graph.evals[eval].metrics {
-        let mut formulas = Formulas::of(graph, metric);
-        if formulas.has_unknown_margin(axis) {
+        let parts = graph.unfolded(metric.expr);
+        let calls = Vec::from_iter(graph.standard_errors.iter().filter(|error| parts.contains(&error.expr)));
+        if !calls.is_empty() {
+            readers.push(metric);
+        } else if graph.written_name(&metric.name) == STANDARD_ERROR {
+            // Reports show the metric of this name as the error of the reward.
             setup.warn_once(own_formula_warning(metric));
         }
-        formulas.errors.retain(|_, error| graph.origin(error.rows) == axis);
-
-        // Operands come first, so a formula sees the corrected errors within its other factors.
-        for id in formulas.to_correct() {
-            let mut value = value_over_rows(graph, &formulas, id, env)?;
-            if let Some(error) = formulas.errors.get(&id) {
-                let factor = align(&clustering_factor(graph, error, &prompts, env)?, &value.axes, &env.shapes)?;
-                value = Value::num(value.axes.clone(), &(value.tensor()? * factor.tensor()?));
-            }
-            env.pinned.insert(id, value);
-            update_names(graph, eval, id, env)?;
-        }
+        errors.extend(calls.into_iter().map(|error| (error.expr, error)));
     }
 
-    let pinned = frame.env.pinned.keys().copied().collect();
-    let mut readers =
-        graph.evals[eval].metrics.iter().filter(|metric| !graph.unfolded(metric.expr).is_disjoint(&pinned));
-    readers.try_for_each(|metric| frame.report_metric(graph, metric))
+    // Operands come first, so an error within another's sample is already corrected.
+    let env = &mut frame.env;
+    for error in errors.into_values().filter(|error| graph.origin(error.rows) == axis) {
+        let plain = expr::eval(graph, error.expr, env)?;
+        let factor = align(&clustering_factor(graph, error, &prompts, env)?, &plain.axes, &env.shapes)?;
+        env.pinned.insert(error.expr, Value::num(plain.axes.clone(), &(plain.tensor()? * factor.tensor()?)));
+        update_names(graph, eval, error.expr, env)?;
+    }
+    readers.into_iter().try_for_each(|metric| frame.report_metric(graph, metric))
 }
 
-/// The value of a formula whose own parts count every row, whether or not they are pinned.
-fn value_over_rows(graph: &Graph, formulas: &Formulas, id: ExprRef, env: &Env) -> Result<Value> {
-    if let Some(definition) = graph.definition(id) {
-        return value_over_rows(graph, formulas, definition, env);
-    }
-
-    let mut with_parts = env.clone();
-    with_parts.pinned.remove(&id);
-    for part in formulas.statistical_parts(id) {
-        with_parts.pinned.insert(part, value_over_rows(graph, formulas, part, env)?);
-    }
-    expr::eval(graph, id, &with_parts)
-}
-
-/// Evaluates the names again that read a newly pinned formula.
-fn update_names(graph: &Graph, eval: usize, formula: ExprRef, env: &mut Env) -> Result<()> {
+/// Evaluates the names again that read a newly pinned error.
+fn update_names(graph: &Graph, eval: usize, error: ExprRef, env: &mut Env) -> Result<()> {
     for id in graph.order(Scope::Eval(eval as u32)) {
         if let NodeKind::Map { expr, value } = graph.dag.node(id).kind
             && env.values.contains_key(&value)
-            && graph.unfolded(expr).contains(&formula)
+            && graph.unfolded(expr).contains(&error)
         {
             let corrected = expr::eval_sharded(graph, expr, env)?;
             env.values.insert(value, corrected);
@@ -92,7 +77,7 @@ fn on_all_ranks(known: &[usize], axis: AxisId, env: &Env) -> Result<Vec<usize>> 
     Ok(numbers.into_iter().map(|number| number as usize).collect())
 }
 
-/// The factor by which an error's formula changes if each prompt is a cluster; NaN if there is only one.
+/// The factor by which an error changes if each prompt is a cluster; NaN if there is only one.
 fn clustering_factor(graph: &Graph, error: &StandardError, prompts: &[usize], env: &Env) -> Result<Value> {
     let positions = env.shapes.positions(error.rows, graph.origin(error.rows))?;
     if positions.is_empty() {
@@ -112,7 +97,7 @@ fn clustering_factor(graph: &Graph, error: &StandardError, prompts: &[usize], en
         match standard_error(&Vec::from_iter(of_prompts.into_values())).zip(standard_error(&of_rows)) {
             None => f64::NAN,
             Some((_, 0.0)) => 1.0,
-            Some((clustered, plain)) => (clustered / plain).powf(error.power),
+            Some((clustered, plain)) => clustered / plain,
         }
     };
 
@@ -124,6 +109,6 @@ fn clustering_factor(graph: &Graph, error: &StandardError, prompts: &[usize], en
 }
 
 fn own_formula_warning(Metric { name, span, .. }: &Metric) -> Fault {
-    let message = format!("if `{name}` is a margin of error, it is too small: it counts each copy of a prompt");
+    let message = format!("`{name}` is too small, because its formula counts each copy of a prompt");
     Fault::new(message).help("`standard_error(x, ROWS)` of `std.settings` counts each prompt once").at(*span)
 }

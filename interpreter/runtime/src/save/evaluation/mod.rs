@@ -4,7 +4,6 @@
 //! therefore bounded, whatever the number of ranks.
 
 mod clustered_errors;
-mod error_formulas;
 mod joined_batches;
 mod responses;
 mod row_means;

@@ -52,6 +52,7 @@ impl Build {
                 dag: Dag::default(),
                 metrics: vec![],
                 evals: vec![],
+                standard_errors: vec![],
                 assertions: vec![],
                 inspection: Default::default(),
                 reward_record: Default::default(),
