@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::files::{nearest, within};
+use rlhf_base::files::{alike, nearest, within};
 use rlhf_base::{disk, secrets};
 use rlhf_lang::compile::{self, Compiled, Purpose, Request};
 use rlhf_lang::diag::Level;
@@ -402,9 +402,15 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Error {
             "a program is a text file, such as `grpo.rlhf`",
         );
     }
-    let help = match nearest(path) {
-        Some(near) => format!("a similar name exists: `{}`", near.display()),
-        None => format!("programs are files; these are shipped: {} (`rlhf run grpo`)", algorithms()),
+    let names = rlhf_shipped::algorithms().iter().map(|(name, _)| *name);
+    let is_bare_name = path.file_stem() == Some(path.as_os_str());
+    let similar = path.to_str().filter(|_| is_bare_name).and_then(|word| alike(word, names));
+    let help = match (nearest(path), similar) {
+        (Some(near), _) if near.is_file() || similar.is_none() => {
+            format!("a similar name exists: `{}`", near.display())
+        }
+        (_, Some(name)) => format!("a similar program is shipped: `{name}`; `rlhf run {name} --help` lists its params"),
+        _ => format!("programs are files; these are shipped: {} (`rlhf run grpo`)", algorithms()),
     };
     Error::usage(format!("no file `{shown}`"), help)
 }

@@ -257,6 +257,7 @@ fn run_refuses_bad_arguments_and_missing_files_with_advice() {
 
     refused(&["run", "sums.rlhf", "--device", "gpu"], 2, &["invalid value 'gpu'", "cuda"]);
     refused(&["run", "sum.rlhf"], 2, &["no file `sum.rlhf`", "`sums.rlhf`"]);
+    refused(&["run", "grpo_lora"], 2, &["no file `grpo_lora`", "`rlhf run grpo --help`"]);
     refused(&["run"], 2, &["no program was given", "grpo"]);
     refused(&["run", "sums.rlhf", "--threads", "0"], 2, &["threads"]);
     refused(&["run", "sums.rlhf", "base=./modle"], 1, &["no directory `./modle`", "./model"]);

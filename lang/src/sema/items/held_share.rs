@@ -36,7 +36,11 @@ impl Sema<'_> {
 
         let has_column = |name: &str| source.columns.iter().any(|column| column.name == name);
         let given = self.replacement(&held.name)?.to_string();
-        let mistake = if given.ends_with('%') || !(share > 0.0 && share < 1.0) {
+        let mistake = if given.parse::<usize>().is_ok_and(|rows| rows > 1)
+            && self.library_default("held_rows").is_some()
+        {
+            Some(format!("a share is between 0 and 1, as in `held=0.1`; `held_rows={given}` evaluates that many rows"))
+        } else if given.ends_with('%') || !(share > 0.0 && share < 1.0) {
             Some("a share is between 0 and 1, as in `held=0.1`; `none` holds out nothing".to_string())
         } else if index == training || source.options.part.is_some() {
             Some("one dataset of an evaluation can be a share of the training rows".into())

@@ -7,6 +7,9 @@ use crate::reference;
 use crate::sema::{PROGRAM, Sema};
 use crate::spelling::nearest;
 
+/// A word in the descriptions of more params than this is too common to point at any of them.
+const MAX_RELATED: usize = 3;
+
 /// Arguments of TRL's configurations and scripts, each with our names for it in order of preference. A name with a leading dot
 /// is an option of the trained model.
 const TRL_NAMES: &[(&str, &[&str])] = &[
@@ -123,6 +126,16 @@ impl Sema<'_> {
             nearest(name, names.iter().copied()).and_then(|similar| params.iter().find(|p| p.name == similar))
         {
             return format!("similar: `{}`", declaration(similar));
+        }
+
+        let is_name = |word: &str| word.eq_ignore_ascii_case(name);
+        let related = params.iter().filter(|param| param.doc.split(|c: char| !c.is_alphanumeric()).any(is_name));
+        let described = |param: &&Param| {
+            format!("`{}=` may be meant: {}", param.name, param.doc.lines().next().unwrap_or_default())
+        };
+        let related = Vec::from_iter(related.map(described));
+        if (1..=MAX_RELATED).contains(&related.len()) {
+            return related.join("\n");
         }
 
         let mut help = if names.is_empty() {

@@ -220,6 +220,9 @@ impl Sema<'_> {
         let tasks = Vec::from_iter(rlhf_stdlib::tasks());
         let help = match nearest(name, tasks.iter().copied()) {
             Some(similar) => format!("a similar one: `{similar}`"),
+            None if name.contains(' ') => {
+                "a task is a name or a `.rlhf` file; `system=` gives the model an instruction".into()
+            }
             None => format!("a task is a `.rlhf` file, or one of {}", tasks.join(", ")),
         };
         self.fail(Diagnostic::error(Code::Import, span, format!("no task `{name}`")).help(help))
