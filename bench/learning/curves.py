@@ -38,7 +38,7 @@ TABLES = [
     Table(["treepo", "prefix_rft"], "reward", "accuracy"),
     Table(["distill"], "reverse_kl", "accuracy"),
     Table(["opsd"], "right", "accuracy"),
-    Table(["ppo", "ppo_ema"], "score", "accuracy"),
+    Table(["ppo"], "score", "accuracy"),
 ]
 NAMES = [name for table in TABLES for name in table.programs]
 SAVED = ("sft", "reward")

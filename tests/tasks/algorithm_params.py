@@ -82,11 +82,11 @@ class SftWeight(Scene):
 
 class CriticWarmup(Scene):
     def test_only_the_critic_changes_and_the_policy_then_begins_its_own_warmup(self):
-        for name in ("ppo", "ppo_ema"):
+        for name, ema in (("fixed", "ema=0"), ("moving", "ema=0.02")):
             with self.subTest(name):
                 # Weight decay would move the policy in any optimizer step, even without a gradient.
-                words = [name, *TASK, "steps=6", "critic_warmup=2", "policy.optim.weight_decay=0.5"]
-                untrained = self.train(name, *TASK, "steps=1", "lr=0", out=f"{name}-untrained")
+                words = ["ppo", ema, *TASK, "steps=6", "critic_warmup=2", "policy.optim.weight_decay=0.5"]
+                untrained = self.train("ppo", ema, *TASK, "steps=1", "lr=0", out=f"{name}-untrained")
                 warm = self.train(*words, "lr=3e-3", "--iterations=2", out=name)
                 self.assertTrue(checkpoint(warm, "policy") == checkpoint(untrained, "policy"))
                 self.assertTrue(checkpoint(warm, "critic") != checkpoint(untrained, "critic"))
@@ -98,14 +98,6 @@ class CriticWarmup(Scene):
                 self.assertEqual([round(1e3 * lr, 6) for lr in curve(resumed, "policy.lr")], [0, 0, 1, 2, 3, 3])
                 self.assertEqual([bool(norm) for norm in curve(resumed, "policy.grad_norm")], [False] * 2 + [True] * 4)
                 self.assertEqual([beta == 0.2 for beta in curve(resumed, "beta")], [True] * 3 + [False] * 3)
-
-    def test_ppo_ema_is_ppo_with_one_more_line(self):
-        plain, ema = (
-            [line for line in (ROOT / f"algorithms/{name}.rlhf").read_text().splitlines() if not line.startswith("//!")]
-            for name in ("ppo", "ppo_ema")
-        )
-        ema.remove("  next anchor = lerp(anchor, policy, 0.02)")
-        self.assertEqual(ema, plain)
 
 
 class Minibatch(Scene):

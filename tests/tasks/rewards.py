@@ -265,7 +265,7 @@ class EveryAlgorithmUnscored(Rewards):
                 self.assertLess(max(self.gradient_norms(name, "never")), 1e-6)
 
                 # A baseline that counted None as any number would notice the shift.
-                words = ["lambda=1"] if name.startswith("ppo") else []
+                words = ["lambda=1"] if name == "ppo" else []
                 mixed, shifted = (self.gradient_norms(name, reward, *words)[0] for reward in ("mixed", "shifted"))
                 self.assertGreater(mixed, 0)
                 self.assertAlmostEqual(shifted / mixed, 1, places=4)

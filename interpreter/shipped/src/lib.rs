@@ -59,7 +59,7 @@ macro_rules! files {
 
 /// The shipped programs, beginning with the tutorial's three.
 static ALGORITHMS: Files = files![".rlhf":
-    "sft", "reward", "ppo", "rlvr", "ppo_ema", "dpo", "raft", "grpo", "remax", "rloo", "reinforce_pp", "dapo", "dr_grpo",
+    "sft", "reward", "ppo", "rlvr", "dpo", "raft", "grpo", "remax", "rloo", "reinforce_pp", "dapo", "dr_grpo",
     "async_grpo", "replay_grpo", "ttrl", "gigpo", "gspo", "cispo", "ipo", "kto", "orpo", "simpo", "online_dpo",
     "best_of_n", "distill", "opsd", "gdpo", "dppo", "vineppo", "gsm8k", "retry", "guess", "spiral", "sentiment",
     "family", "calculator", "countdown", "treepo", "prefix_rft", "hpt", "digits", "geometry3k",

@@ -229,6 +229,13 @@ fn default_learning_rate_follows_the_model_as_it_is_built() {
 }
 
 #[test]
+fn ema_rate_of_zero_adds_no_update() {
+    let updates =
+        |word| graph("ppo", &[word]).kinds().filter(|kind| matches!(kind, NodeKind::EmaUpdate { .. })).count();
+    assert_eq!([updates("ema=0"), updates("ema=0.02")], [0, 1]);
+}
+
+#[test]
 fn no_effect_is_judged_by_the_graph_and_not_by_the_name() {
     assert_reports(
         &shipped("grpo").replace("clip:", "width:").replace("clip)", "width)"),

@@ -128,6 +128,16 @@ fn rewrite_copies(scene: &Scene, run: &str, old: &str, new: &str) {
 }
 
 #[test]
+fn stored_plan_follows_its_calls_if_the_graph_loses_a_node() {
+    let scene = scene_with_released_runs();
+    // Version 0.4.0 had a node for an update at a rate of 0.
+    rewrite_copies(&scene, "ppo_ema", "lerp(anchor, policy, 0.02)", "lerp(anchor, policy, 0.00)");
+    scene.train(&["--from", "ppo_ema", "--out", "branch"]);
+    scene.train(&["--resume", "ppo_ema"]);
+    assert_eq!(scene.metrics("ppo_ema", "step").len(), 4);
+}
+
+#[test]
 fn stored_run_outlives_its_task_and_its_standard_functions() {
     let scene = Scene::new();
     let words = "grpo sums=sums.jsonl base=./model batch=2 group=2 limit=4 steps=3 held=none";

@@ -165,14 +165,19 @@ impl StoredRun {
 
     /// Returns the stored placement; fails if it does not fit this graph.
     pub fn placement(&self, graph: &Graph) -> Result<Placement> {
-        if self.job.placement.is_for(graph) {
-            Ok(self.job.placement.clone())
-        } else {
-            Err(Error::usage(
+        let Job { placement, graph: stored_graph, .. } = &self.job;
+        if placement.is_for(graph) {
+            return Ok(placement.clone());
+        }
+
+        // This version may lower the stored program to other nodes, which changes the numbers of its calls.
+        let carried = placement.is_for(stored_graph).then(|| placement.carried_over(stored_graph, graph));
+        carried.flatten().ok_or_else(|| {
+            Error::usage(
                 format!("the plan stored in `{}` does not match its program", self.dir.display()),
                 "`--ranks`, `--layout` or `--plan` gives it another",
-            ))
-        }
+            )
+        })
     }
 
     /// Drops the metrics, samples and rows logged after the last save. Returns the remaining iterations and evaluations.

@@ -274,6 +274,10 @@ impl Sema<'_> {
 
         self.used.insert(UsedItem::Model(model.0 as usize));
         self.used.insert(UsedItem::Model(toward.0 as usize));
+        // A model that never moves needs no weights of its own, and is not saved.
+        if self.as_const(rate).and_then(|rate| rate.number()) == Some(0.0) {
+            return Some(());
+        }
         self.draft.nodes.push(Node {
             name: format!("next {}", name.text),
             scope: Scope::Step,

@@ -257,10 +257,10 @@ fn carry_plan(job: &mut Job, before: &Graph, after: &Graph) -> Option<String> {
         return None;
     }
     // Resuming reports a stored placement that is invalid.
-    if !job.placement.is_for(before) {
+    if !job.placement.is_for(&job.graph) {
         return None;
     }
-    if let Some(placement) = job.placement.carried_over(before, after) {
+    if let Some(placement) = job.placement.carried_over(&job.graph, after) {
         job.placement = placement;
         return None;
     }
