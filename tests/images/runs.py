@@ -290,7 +290,7 @@ class Runs(Scene):
             self.assertNotIn("max_pixels", Path("run", saved, config.name).read_text())
 
     def test_digits_runs(self):
-        self.assertEqual(len(train("base=./model", "images=2", "group=2", "--iterations=2", program="digits")), 2)
+        self.assertEqual(len(train("base=./model", "held_rows=2", "group=2", "--iterations=2", program="digits")), 2)
 
 
 class UserCode(Scene):
@@ -548,7 +548,7 @@ class Libraries(Scene):
                     "dataset=geo",
                     "batch=2",
                     "limit=4",
-                    "problems=2",
+                    "held_rows=2",
                     "--iterations=2",
                     program="geometry3k",
                 )

@@ -12,7 +12,7 @@ from pathlib import Path
 import rlhf
 from compare import read_lines
 from progress import REWARDS
-from runs import ALGORITHMS, HAVE_A_TASK_PARAM, NEED_OTHER_ROWS, ROOT, TWO_TEACHERS, Scene, command, weights, write_rows
+from runs import ALGORITHMS, NEED_OTHER_ROWS, ROOT, TWO_TEACHERS, Scene, command, weights, write_rows
 
 LETTERS = """
 param limit: int = 5
@@ -412,7 +412,7 @@ class EveryAlgorithm(Tasks):
         extra = {"distill": ["teacher_at=teacher/policy"], "best_of_n": ["judge_at=rm/judge"]}
         extra["multi_distill"] = [*TWO_TEACHERS, "subject=letters"]
 
-        for name in sorted(set(ALGORITHMS) - {*left_out, *HAVE_A_TASK_PARAM}):
+        for name in sorted(set(ALGORITHMS) - left_out):
             with self.subTest(name):
                 run = self.train(name, *settings, *extra.get(name, []), out=f"run-{name}")
                 self.assertTrue(name == "best_of_n" or weights(run) != untrained, "the weights have not changed")

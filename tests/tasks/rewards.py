@@ -259,7 +259,7 @@ class EveryAlgorithmUnscored(Rewards):
     def test_unscored_responses_have_no_advantage_and_are_in_no_baseline(self):
         without_advantages = {"best_of_n", "distill", "multi_distill", "ttrl"}
         with_entropy_bonus = {"digits", "family"}
-        others = {*NEED_OTHER_ROWS, *NEED_AN_ENVIRONMENT, *without_advantages, *with_entropy_bonus, "sentiment"}
+        others = {*NEED_OTHER_ROWS, *NEED_AN_ENVIRONMENT, *without_advantages, *with_entropy_bonus}
         for name in sorted(set(ALGORITHMS) - others):
             with self.subTest(name):
                 self.assertLess(max(self.gradient_norms(name, "never")), 1e-6)

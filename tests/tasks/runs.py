@@ -31,7 +31,6 @@ NEED_OTHER_ROWS = {
     "spiral": "is not played by an agent",
 }
 NEED_AN_ENVIRONMENT = dict.fromkeys(["guess", "retry", "gigpo"], "has no environment")
-HAVE_A_TASK_PARAM = dict.fromkeys(["gsm8k", "countdown", "digits", "geometry3k", "calculator"], "chooses no task")
 
 REWARDS = """
 def checksum(response, weight):
@@ -105,15 +104,11 @@ class EveryAlgorithm(Scene):
 
         for name in ALGORITHMS:
             words = [name, *SMALL, "steps=1", *task, *extra.get(name, [])]
-            if name == "sentiment" and has_prompts:
-                # Its own param `prompts` counts held-out rows.
-                words = [word.replace("prompts=", "reviews=") for word in words] + ["task=prompts"]
-
             with self.subTest(name):
                 if name in refusals:
                     code, output = command("check", *words, "--no-scripts", "--format=json")
                     self.assertRegex(output, refusals[name])
-                    self.assertTrue(code == 1 or "L016" in output, output)
+                    self.assertEqual(code, 1, output)
                 elif name == "best_of_n":
                     metrics = self.train(*words, out=name).metrics[0]
                     self.assertGreater(metrics["any"], metrics["one"])
@@ -136,9 +131,7 @@ class EveryAlgorithm(Scene):
 
     def test_algorithms_train_on_an_environment(self):
         self.train_reward_model()
-        self.try_all(
-            ["task=game.rlhf"], NEED_OTHER_ROWS | HAVE_A_TASK_PARAM | {"treepo": "episode", "vineppo": "episode"}
-        )
+        self.try_all(["task=game.rlhf"], NEED_OTHER_ROWS | {"treepo": "episode", "vineppo": "episode"})
 
     def test_algorithms_train_on_images(self):
         shutil.rmtree("model")

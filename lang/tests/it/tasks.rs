@@ -1,7 +1,7 @@
 //! Tasks, shared settings, and options from the command line.
 
 use rlhf_lang::compile::{Compiled, Request, compile};
-use rlhf_lang::graph::{Base, Const, Graph, ModelKind, NodeKind, Schedule};
+use rlhf_lang::graph::{Base, Const, Graph, ModelKind, NodeKind, Schedule, Scope};
 
 /// A task whose columns have the names of bindings and params of `ppo`.
 const TICKETS: &str = r#"
@@ -9,6 +9,12 @@ param limit: int = 7
 data tickets = csv("tickets.csv") { ref: text, target: text, r: text }
 fn prompt() = chat(ref + r)
 fn score(roll: rollout) = contains(roll.answer, target)
+"#;
+
+/// A program in which `task=` sets a param.
+const OWN_TASK_PARAM: &str = r#"
+use task.sums { prompts, prompt }
+param task: text = ""
 "#;
 
 /// Compiles a text, or the shipped program of that name, with `name=value` words.
@@ -153,6 +159,23 @@ fn options_and_columns_are_set_from_the_command_line() {
 }
 
 #[test]
+fn shipped_programs_leave_the_shared_names_their_meaning() {
+    for (name, text) in rlhf_shipped::algorithms() {
+        for shared in ["task", "prompts", "score", "held", "mix", "measure"] {
+            assert!(!text.contains(&format!("param {shared}:")), "{name} declares `{shared}`");
+        }
+    }
+
+    for name in ["gsm8k", "countdown", "digits", "geometry3k", "sentiment", "family"] {
+        for (choice, file) in [("task=tickets.rlhf", "tickets.csv"), ("prompts=mine.csv", "mine.csv")] {
+            let graph = graph(name, &[choice, "batch=8"]);
+            let (data, rows, _) = graph.loads(Scope::Step).next().expect("the step reads rows");
+            assert_eq!((&*graph.data[data.0 as usize].path, graph.most(rows)), (file, Some(8)), "{name} {choice}");
+        }
+    }
+}
+
+#[test]
 fn invalid_and_ineffective_settings_are_reported_with_help() {
     for (program, words, code, part) in [
         ("grpo", &["num_generations=4"][..], "E012", "`group=`"),
@@ -175,7 +198,8 @@ fn invalid_and_ineffective_settings_are_reported_with_help() {
         ("rlvr", &["high=0.5"], "L002", "passes=2"),
         ("dpo", &["temperature=0.5"], "L002", "no effect"),
         ("grpo", &["task=sentiment", "system=Hi"], "L002", "chat template"),
-        ("gsm8k", &["task=sums"], "L016", "grpo task=sums"),
+        (OWN_TASK_PARAM, &["task=sums"], "L016", "grpo task=sums"),
+        ("gsm8k", &["problems=2"], "E012", "`held_rows=` may be meant"),
     ] {
         assert_reports(program, words, code, part);
     }

@@ -46,7 +46,7 @@ fn every_shipped_program_runs_and_logs_numbers() {
         let mut args = vec![file.as_str(), "--iterations", "2", "--out", name];
         args.extend(params.iter().map(String::as_str));
         if *name == "gsm8k" {
-            args.extend(["batch=1", "limit=8", "problems=2"]);
+            args.extend(["batch=4", "limit=8", "held_rows=2"]);
         }
         scene.train(&args);
 
@@ -87,7 +87,7 @@ fn train_task(scene: &Scene, words: &[&str], reward: &str) -> String {
 fn sentiment_program_continues_the_first_four_words() {
     let scene = scene_with_rows(r#"{"text": "a fine film , on the whole"}"#);
     scene.write("length.py", "def classifier(model, label):\n    return lambda response: len(response) / 100\n");
-    let words = ["sentiment", "positive=length.py:classifier", "dataset=rows", "prompts=2"];
+    let words = ["sentiment", "positive=length.py:classifier", "dataset=rows", "held_rows=2"];
     assert_eq!(train_task(&scene, &words, "positive"), r#""a fine film ,""#);
 }
 
@@ -98,7 +98,7 @@ fn calculator_prompt_contains_the_problem() {
         "model/chat_template.jinja",
         include_str!("../../../interpreter/text/tests/fixtures/templates/own-tagged.jinja"),
     );
-    let words = ["calculator", "dataset=rows", "problems=2", "group=2"];
+    let words = ["calculator", "dataset=rows", "held_rows=2", "group=2"];
     let prompt = train_task(&scene, &words, "calculator");
     assert!(prompt.contains("Al has 2 figs. How many?"), "{prompt}");
 }
@@ -106,7 +106,7 @@ fn calculator_prompt_contains_the_problem() {
 #[test]
 fn countdown_prompt_contains_the_target_and_the_numbers() {
     let scene = scene_with_rows(r#"{"nums": [2, 3, 4], "target": 24}"#);
-    let words = ["countdown", "dataset=rows", "puzzles=2", "limit=8"];
+    let words = ["countdown", "dataset=rows", "held_rows=2", "limit=8"];
     let prompt = train_task(&scene, &words, "solves");
     assert!(prompt.contains("Make 24 from 2, 3, 4."), "{prompt}");
 }
@@ -115,7 +115,7 @@ fn countdown_prompt_contains_the_target_and_the_numbers() {
 fn slow_family_program_generates_and_verifies_puzzles() {
     let scene = scene();
     let python = std::env::var("RLHF_LONG_PYTHON").expect("`./test --long` sets it");
-    let words = ["run", "family", "base=./model", "puzzles=2", "--iterations=2", "--out=run"];
+    let words = ["run", "family", "base=./model", "held_rows=2", "--iterations=2", "--out=run"];
     let mut command = scene.command(&words);
     let output = command.env("RLHF_PYTHON", python).output().expect("rlhf starts");
     assert!(output.status.success(), "{output:?}");
