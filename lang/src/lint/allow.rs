@@ -16,17 +16,6 @@ struct Allow {
     used: bool,
 }
 
-impl Allow {
-    fn is_retired(&self) -> bool {
-        RULES.iter().any(|rule| rule.code == self.code && rule.is_retired())
-    }
-
-    /// Whether the comment silences `code`. The trial (M145) replaced M146, so allowing that allows M145.
-    fn covers(&self, code: &str) -> bool {
-        self.code == code || code == Code::FailedTrial.as_str() && self.code == Code::ReversedCredit
-    }
-}
-
 /// Removes allowed diagnostics, and reports an `allow` without a reason (L007) or an effect (L008). Codes that start
 /// with E cannot be allowed: such a program has no meaning.
 pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
@@ -46,7 +35,7 @@ pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>
         let mut spans = diagnostic.labels.iter().map(|label| label.span);
         let span = spans.find(|span| sources.get(span.file).name != COMMAND_LINE).filter(|span| span.file == file.id);
         let line = span.map(|span| source.line_column(span.lo).0);
-        match allows.iter_mut().find(|comment| comment.covers(&diagnostic.code) && Some(comment.line) == line) {
+        match allows.iter_mut().find(|comment| comment.code == diagnostic.code && Some(comment.line) == line) {
             Some(comment) if !diagnostic.is_language_error() => comment.used = true,
             _ => kept.push(diagnostic),
         }
@@ -64,13 +53,11 @@ pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>
             );
         }
 
-        // Released programs allow M112 and retired codes on lines where nothing is reported any more.
-        let is_exempt = comment.code == Code::LengthWeightedLoss || comment.is_retired();
         // Graph rules do not run after errors, and some rules run only after compiling.
         let may_be_needed = has_errors || RULES.iter().any(|r| r.code == comment.code && r.is_reported_later());
         // M121 is about calls, and a score may be a call in one task and an expression in another.
         let depends_on_task = comment.code == Code::UnusedReward && has_task;
-        if !comment.used && !is_exempt && !may_be_needed && !depends_on_task {
+        if !comment.used && !may_be_needed && !depends_on_task {
             kept.push(
                 Diagnostic::warning(
                     Code::UselessAllow,

@@ -170,11 +170,8 @@ rules! {
     ConstantMetric l006_constant_metric: Graph(check),
     UnexplainedAllow l007_unexplained_allow: Compiler,
     UselessAllow l008_useless_allow: Compiler,
-    UndocumentedParam l009_undocumented_param: Retired,
-    BareConstant l010_bare_constant: Retired,
     UnchangingState l011_unchanging_state: Compiler,
     ImpossibleCase l012_impossible_case: Compiler,
-    EpochsWithRounds l013_epochs_with_rounds: Retired,
     PlainStaleness l014_plain_staleness: Compiler,
     PausedEpisodes l015_paused_episodes: Graph(check),
     MisplacedArgument l016_misplaced_argument: Compiler,
@@ -228,7 +225,6 @@ rules! {
     ConstantInRun m143_constant_in_run: Graph(check),
     PatternMismatch m144_pattern_mismatch: Graph(check),
     FailedTrial m145_failed_trial: Graph(check),
-    ReversedCredit m146_reversed_credit: Retired,
     FlatEvaluation m147_flat_evaluation: Graph(check),
     RatioAcrossPrompts m148_ratio_across_prompts: Graph(check),
     DroppedContext m149_dropped_context: Graph(check),
@@ -310,8 +306,6 @@ enum Stage {
     GraphAndData(Check),
     /// Another crate, since it needs data, checkpoints, devices or a run.
     Outside,
-    /// No stage: the rule has been deleted. Its code stays valid in `allow`.
-    Retired,
 }
 
 type Check = fn(&Analysis) -> Vec<Diagnostic>;
@@ -331,12 +325,7 @@ impl Rule {
 
     /// Whether the rule needs only the program's text.
     pub fn is_static(&self) -> bool {
-        !matches!(self.stage, Stage::Outside | Stage::Retired)
-    }
-
-    /// Whether the code is no longer reported.
-    pub fn is_retired(&self) -> bool {
-        matches!(self.stage, Stage::Retired)
+        !matches!(self.stage, Stage::Outside)
     }
 
     /// Whether the code may still be reported after compiling, so that an `allow` is not known to be useless.
@@ -350,7 +339,7 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let analysis = Analysis::new(graph, sources);
     let diagnostics = RULES.iter().flat_map(|rule| match rule.stage {
         Stage::Graph(check) | Stage::GraphAndData(check) | Stage::Plan(check) => check(&analysis),
-        Stage::Compiler | Stage::Outside | Stage::Retired => vec![],
+        Stage::Compiler | Stage::Outside => vec![],
     });
     without_consequences(diagnostics.collect())
 }

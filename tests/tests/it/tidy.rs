@@ -469,7 +469,7 @@ fn codes_are_each_reported_and_have_a_page() {
     for (code, rule) in Code::ALL.iter().zip(RULES) {
         let variant = format!("{code:?}");
         assert_eq!(variant.to_lowercase(), rule.name().replace('-', ""), "{code} has the name of its page");
-        assert!(rule.is_retired() || reported.contains(&variant.as_str()), "nothing reports {code}");
+        assert!(reported.contains(&variant.as_str()), "nothing reports {code}");
     }
 
     // The constructors of `Diagnostic` also take a code as text.

@@ -267,8 +267,7 @@ fn trial_reports_credit_from_earlier_turns() {
         ("adv = r + shift(r, S, by: 1)", "rewards before it"),
         ("adv = prefix_sum(at_last(r, T), T)", "rewards before it"),
         ("ret = suffix_sum(r, S); adv = mean(ret, [G, S]) - ret", "less likely"),
-        ("// allow(M146): meant; adv = prefix_sum(r, S)", ""),
-        ("// allow(M146): meant; adv = suffix_sum(r, S)", ""),
+        ("// allow(M145): meant; adv = prefix_sum(r, S)", ""),
     ];
     let turns = "turns = split(roll)[S: ..3]; r = turns.reward; log total: mean(roll.reward)";
     assert_cases(&[turns, "steps = split(roll, \".\")[S: ..8]; r = f(steps.text)"], &cases);

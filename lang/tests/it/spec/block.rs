@@ -41,7 +41,7 @@ pub fn level(level: Level) -> &'static str {
     }
 }
 
-/// `error: E010, hint: L010` behind the last `//` of a line, and the line without it.
+/// `error: E010, hint: L020` behind the last `//` of a line, and the line without it.
 pub fn expectations(line: &str) -> (&str, Vec<(&'static str, String)>) {
     let Some((code, comment)) = line.rsplit_once("//") else {
         return (line, vec![]);
