@@ -361,9 +361,6 @@ build() { # stamp
     if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else flags+=(--bins) what="rlhf and rlhf-rank"; fi
     if [ ! -x "$target/quick/rlhf" ]; then what="$what (up to 15 minutes on two cores, once; the last steps are the longest)"; fi
 
-    # An earlier version of this script built into target/release. Nothing would update those executables.
-    if [ -f "$target/.built-rlhf" ]; then rm -f "$target"/{.built-,release/}rlhf{,-rank}; fi
-
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"
@@ -374,14 +371,4 @@ build() { # stamp
     fi
     mv "$stamp.$$" "$stamp"
     if [ "$stamp" != "$plain" ]; then mv "$plain.$$" "$plain"; fi
-    link_former_paths
-}
-
-# Job scripts and users' links name target/release/rlhf. `cargo build --release` replaces these links with its own executables.
-link_former_paths() {
-    local name
-    mkdir -p "$target/release"
-    for name in rlhf rlhf-rank; do
-        [ -e "$target/release/$name" ] || ln -sf "../quick/$name" "$target/release/$name"
-    done
 }
