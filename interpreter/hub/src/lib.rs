@@ -105,17 +105,12 @@ fn from_hub(
             format!("in the cache ({}) there is {missing}", root.display())
         }
     };
-    let mut help = failure.help.unwrap_or_else(|| {
+    let help = failure.help.unwrap_or_else(|| {
         format!(
             "give a local directory instead, such as `base=path/to/directory`, or set HF_ENDPOINT to a reachable mirror; \
              {cache_note}"
         )
     });
-    if checkpoint == DEFAULT_MODEL
-        && let Some(path) = legacy_default_model()
-    {
-        help += &format!("; an earlier set-up made one like it: `base={}`", path.display());
-    }
 
     let message = format!("`{checkpoint}` is not on this machine and cannot be downloaded: {}", failure.message);
     Err(Unavailable {
@@ -128,13 +123,6 @@ fn from_hub(
 /// Returns a repository's cached snapshot.
 fn cached_snapshot(settings: &Settings, name: &RepoId) -> Option<Snapshot> {
     CachedRepo::new(settings.cache.as_deref()?, name).snapshot()
-}
-
-/// Finds the model with rounded weights that earlier versions put into a checkout.
-fn legacy_default_model() -> Option<PathBuf> {
-    let root = PathBuf::from(std::env::var_os("RLHF_ROOT")?);
-    let path = root.join(".cache/models/SmolLM2-135M-Instruct");
-    has_parts(&path, Parts::All).then_some(path)
 }
 
 /// Whether a directory has these parts of a checkpoint.
