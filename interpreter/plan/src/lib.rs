@@ -33,6 +33,3 @@ pub mod token_exchange;
 pub mod tower;
 pub mod waves;
 pub mod weight_sync;
-
-// The former paths of these modules.
-pub use rlhf_formats::{batch_record, doctor, eval_row, shown_row};

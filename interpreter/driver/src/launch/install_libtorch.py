@@ -25,15 +25,12 @@ ABANDONED_SECONDS = 24 * 3600
 SMALL = ["nvidia-cuda-runtime==13.0.96; sys_platform == 'linux'", "nvidia-cuda-cupti==13.0.85; sys_platform == 'linux'"]
 # The default index has only the build for CUDA 13. PyTorch's own has a folder for each build.
 TORCH_INDEX = "https://download.pytorch.org/whl"
-# Folders in which earlier versions of rlhf have left a build.
-EARLIER_NAMES = {"small": "cpu", "cu130": "cuda"}
 
 
 def main(build: str) -> None:
     cache = os.environ.get("RLHF_CACHE") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rlhf")
     root = Path(cache, "libtorch", VERSION).absolute()
-    earlier = root / EARLIER_NAMES.get(build, build)
-    folder = earlier if earlier.exists() else root / build
+    folder = root / build
 
     if not folder.exists():
         root.mkdir(parents=True, exist_ok=True)

@@ -70,10 +70,8 @@ impl Drop for VersionFolders {
 
 /// Whether `name` is `engine-RANK-LAUNCH` with a launch id other than `launch_id`.
 fn is_of_other_launch(name: &str, launch_id: &str) -> bool {
-    let Some(rest) = name.strip_prefix(PREFIX) else { return false };
-    // Folders of earlier releases of rlhf have no launch id.
-    let (rank, id) = rest.split_once('-').unwrap_or((rest, ""));
-    let is_launch_id = id.is_empty() || id.len() == launch_id.len() && u64::from_str_radix(id, 16).is_ok();
+    let Some((rank, id)) = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once('-')) else { return false };
+    let is_launch_id = id.len() == launch_id.len() && u64::from_str_radix(id, 16).is_ok();
     rank.parse::<usize>().is_ok() && is_launch_id && id != launch_id
 }
 
