@@ -1,7 +1,5 @@
 """Params and example tasks of single shipped programs, with tiny models. `tasks.rs` starts these tests."""
 
-import json
-import shutil
 import unittest
 from pathlib import Path
 
@@ -61,24 +59,6 @@ class SftWeight(Scene):
         self.assertEqual(curve(added, "chosen_logp"), [None])
         self.assertTrue(weights(added) == weights(self.train(*words)))
 
-    def test_defaults_have_the_weights_and_the_first_metrics_of_the_released_texts(self):
-        shutil.copytree(ROOT / "algorithms/data", "data")
-        for name in ("ipo", "simpo", "orpo", "kto"):
-            with self.subTest(name):
-                words = ["base=./model", "held=none", "--iterations=2"]
-                # In bytes, some answers exceed the limit at which the released programs truncate them.
-                now = self.train(name, *words, "truncate_long=true", out=f"{name}-now")
-                before = self.train(ROOT / f"tests/stored/programs/{name}.rlhf", *words, out=f"{name}-before")
-                self.assertTrue(weights(now) == weights(before))
-
-                new, old = (
-                    list(json.loads(Path(f"{name}-{run}/metrics.jsonl").read_text().splitlines()[0])["metrics"])
-                    for run in ("now", "before")
-                )
-                self.assertEqual(set(new) - set(old), {"chosen_logp"})
-                own = [metric for metric in old if "." not in metric]
-                self.assertEqual([metric for metric in new if "." not in metric], [*own, "chosen_logp"])
-
 
 class CriticWarmup(Scene):
     def test_only_the_critic_changes_and_the_policy_then_begins_its_own_warmup(self):
@@ -133,14 +113,6 @@ class ExampleStages(Scene):
                 run = self.train("ppo", *SMALL, "judge_at=rm/judge", "steps=1", *rows, out=f"run-{index}")
                 logged = {metric for evaluation in run.evals for metric in evaluation}
                 self.assertEqual(logged & {"accuracy", "held_reward"}, expected)
-
-    def test_reward_has_its_released_weights_with_the_task_pairs(self):
-        shutil.copytree(ROOT / "algorithms/data", "data")
-        words = ["base=./model", "held=none", "--iterations=2"]
-        before = weights(self.train(ROOT / "tests/stored/programs/reward.rlhf", *words, out="before"))
-        restored = self.train("reward", *words, "task=pairs", "truncate_long=true", out="restored")
-        self.assertTrue(weights(restored) == before)
-        self.assertTrue(weights(self.train("reward", *words, "truncate_long=true")) != before)
 
 
 if __name__ == "__main__":

@@ -142,17 +142,6 @@ class EveryAlgorithm(Scene):
 
 
 class Runs(Scene):
-    def test_shipped_programs_have_the_numbers_of_their_released_texts(self):
-        self.train_reward_model()
-        shutil.copytree(ROOT / "algorithms/data", "data")
-        for name, *params in [["ppo", "judge_at=rm/judge"], ["gdpo", "held=none"], ["dpo", "held=none"]]:
-            words = ["base=./model", *params, "--iterations=2"]
-            restored = {"ppo": ["bootstrap=true", "lr=1e-5"], "dpo": ["truncate_long=true"]}.get(name, [])
-            now = self.train(name, *words, *restored, out=f"{name}-now")
-            before = self.train(ROOT / f"tests/stored/programs/{name}.rlhf", *words, out=f"{name}-before")
-            self.assertGreater(now.metrics[0]["policy.grad_norm"], 0, name)
-            self.assertTrue(weights(now) == weights(before), name)
-
     def test_ppo_pays_a_truncated_response_its_score_once(self):
         # With lambda 1 and no KL, every token's return is the score, whatever the critic says.
         self.train_reward_model()

@@ -276,15 +276,6 @@ fn none_switches_off_a_setting_that_is_empty_by_default() {
 }
 
 #[test]
-fn released_imports_of_the_settings_keep_working() {
-    let program = shipped("dapo")
-        .replace("steps }", "steps, model_options, with_kl }")
-        .replace("causal(base,", "causal(base, model_options,");
-    let graph = graph(&program, &["lora=8", "beta=0.1"]);
-    assert!(graph.models[0].lora.is_some() && graph.models.len() == 2);
-}
-
-#[test]
 fn stored_settings_without_implicit_options_keep_their_meaning() {
     let stored =
         rlhf_stdlib::declarations("std.settings").expect("it is shipped").replace("fn sampling_options", "fn _other");

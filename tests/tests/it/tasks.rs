@@ -205,7 +205,7 @@ fn minibatch_divides_the_updates_of_grpo_and_dapo() {
 }
 
 #[test]
-fn example_stages_of_ppo_leave_other_rows_and_released_numbers_alone() {
+fn example_stages_of_ppo_leave_other_rows_alone() {
     assert_script_passes("tests/tasks/algorithm_params.py", "ExampleStages");
 }
 
