@@ -212,7 +212,7 @@ fn written_answers_are_truncated_only_on_request() {
     }
 }
 
-fn shipped(name: &str) -> &'static str {
+pub fn shipped(name: &str) -> &'static str {
     rlhf_shipped::algorithms().iter().find(|(other, _)| *other == name).expect("it is shipped").1
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_lang::facts::NameKind;
+use rlhf_lang::settings::Setting;
 use rlhf_lang::source::{FileId, Span};
 use rlhf_lang::syntax::ast::{BinaryOp, Expr, ExprKind, File, ItemKind, Stmt, StmtKind, UnaryOp};
 
@@ -14,33 +15,34 @@ pub struct Mutant {
     pub text: String,
 }
 
-/// The program with each sign, comparison and pair of arguments that reaches a loss changed in turn.
+/// The program with each sign, comparison and pair of arguments that reaches a loss, or a task's `score`, changed in turn.
 pub fn mutants(text: &str) -> Vec<Mutant> {
     let file = check(text, &[]).file;
     let mut used_names = BTreeSet::new();
     let mut edits = vec![];
 
+    let score = file.items.iter().find_map(|item| match &item.kind {
+        ItemKind::Fn(function) if function.name.text == "score" => Some(function),
+        _ => None,
+    });
+    if let Some(score) = score {
+        add_edits(text, &score.value, &mut used_names, &mut edits);
+    }
+
     // Walking backwards, a binding is mutated only if a later statement that reaches a loss reads it.
-    for statement in statements(&file).into_iter().rev() {
-        let mut pending = match &statement.kind {
+    for statement in statements(&file).into_iter().chain(score.iter().flat_map(|score| &score.bindings)).rev() {
+        let root = match &statement.kind {
             StmtKind::Minimize(loss) => {
                 if !matches!(loss.kind, ExprKind::Unary { .. }) {
                     edits.push((loss.span, format!("-({})", slice(text, loss.span))));
                 }
-                vec![loss]
+                loss
             }
-            StmtKind::Rows { cond, .. } => vec![cond],
-            StmtKind::Bind { name, value } if used_names.contains(&name.text) => vec![value],
-            _ => vec![],
+            StmtKind::Rows { cond, .. } => cond,
+            StmtKind::Bind { name, value } if used_names.contains(&name.text) => value,
+            _ => continue,
         };
-        while let Some(expr) = pending.pop() {
-            match &expr.kind {
-                ExprKind::Call { callee, .. } if ["generate", "answer", "chat"].contains(&&*callee.text) => continue,
-                ExprKind::Name(name) => used_names.extend([name]),
-                _ => edits.extend(replacements(text, expr).into_iter().map(|new| (expr.span, new))),
-            }
-            pending.extend(operands(expr));
-        }
+        add_edits(text, root, &mut used_names, &mut edits);
     }
 
     edits.sort_by_key(|(span, _)| span.lo);
@@ -51,8 +53,21 @@ pub fn mutants(text: &str) -> Vec<Mutant> {
     edits.into_iter().map(mutant).collect()
 }
 
+/// Adds the replacements within an expression, and the names that it reads.
+fn add_edits<'a>(text: &str, root: &'a Expr, used_names: &mut BTreeSet<&'a String>, edits: &mut Vec<(Span, String)>) {
+    let mut pending = vec![root];
+    while let Some(expr) = pending.pop() {
+        match &expr.kind {
+            ExprKind::Call { callee, .. } if ["generate", "answer", "chat"].contains(&&*callee.text) => continue,
+            ExprKind::Name(name) => used_names.extend([name]),
+            _ => edits.extend(replacements(text, expr).into_iter().map(|new| (expr.span, new))),
+        }
+        pending.extend(operands(expr));
+    }
+}
+
 /// The program with meaningless names for its bindings, params, models, rewards, columns and metrics. It
-/// reads the same files, so the columns of a pool and the keys in those files stay.
+/// reads the same files, so the columns of a pool and the keys in those files stay. So do the settings.
 pub fn renamed(text: &str) -> String {
     let compiled = check(text, &[]);
     let name = |span: Span| slice(text, span).bytes().fold("x".to_string(), |name, byte| format!("{name}{byte:x}"));
@@ -69,6 +84,8 @@ pub fn renamed(text: &str) -> String {
                     }
                 }
             }
+            ItemKind::Param(param) if Setting::named(&param.name.text).is_some() => kept.push(param.name.span),
+            ItemKind::Use(import) => kept.extend(import.names.iter().map(|name| name.span)),
             _ => {}
         }
     }

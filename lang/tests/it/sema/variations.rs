@@ -1,6 +1,7 @@
 //! Variations on the shipped programs that people train with: no lint may warn about them.
 
 use super::{check, messages};
+use crate::settings::shipped;
 
 /// A shipped program and what is replaced in it.
 type Variation = (&'static str, &'static [(&'static str, &'static str)]);
@@ -101,21 +102,9 @@ const VARIATIONS: &[Variation] = &[
     ("dpo", &[("{ dpo }", "{ apo_down }"), ("dpo(w - l", "apo_down(w, l")]),
     ("dpo", &[("dpo(w - l, beta)", "dpo(w - l, beta, smooth: 0.1)")]),
     ("dpo", &[("{ dpo }", "{ dpo, forward_kl }"), ("dpo(w - l", "dpo(forward_kl(w) - forward_kl(l)")]),
-    (
-        "dpo",
-        &[(
-            "    loss = mean(dpo(w - l, beta))",
-            "    nll = -mean(logp(policy, win), W)\n    loss = mean(dpo(w - l, beta)) + 0.1 * mean(nll)",
-        )],
-    ),
-    (
-        "reward",
-        &[
-            ("preference(good, bad)", "preference(good, bad) + 0.01 * centering(good, bad)"),
-            ("{ preference }", "{ centering, preference }"),
-        ],
-    ),
-    ("distill", &[("else full_kl(q, p, V)", "else full_jsd(q, p, V)"), ("{ full_kl }", "{ full_jsd, full_kl }")]),
+    ("dpo", &[("sft_weight * mean(lp)", "0.1 * mean(mean(lp, W))")]),
+    ("reward", &[("center * centering", "0.01 * centering")]),
+    ("distill", &[("full_kl(q, p, V)", "full_jsd(q, p, V)"), ("{ full_kl,", "{ full_jsd, full_kl,")]),
     (
         "grpo",
         &[
@@ -131,7 +120,7 @@ const VARIATIONS: &[Variation] = &[
 fn lints_accept_common_variations_of_shipped_programs() {
     let mut failures = String::new();
     for (name, changes) in VARIATIONS {
-        let mut text = crate::released::program(name).expect("it was released");
+        let mut text = shipped(name).to_string();
         for (from, to) in *changes {
             assert!(text.contains(from), "{name} has no {from}");
             text = text.replace(from, to);
