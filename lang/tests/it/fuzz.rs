@@ -5,119 +5,8 @@ use rlhf_lang::fmt::format;
 use rlhf_lang::source::FileId;
 use rlhf_lang::syntax::{parse, parse_expression};
 
-/// More constructs than the sample program has.
-const OTHER: &str = r#"
-use "mine.rlhf" { f }
-param kind: "token" | "sequence" = "token"
-data d = jsonl("x.jsonl") { q: text from "Q", a: text[] }
-reward exact(a: text, b: text) -> float = python("r.py:exact", timeout: 10)
-state beta: float = 0.1
-fn half(x: float[.., T], g: axis = T) -> float[..] {
-  y = x / 2 // half
-  return y
-}
-step over d[B: 8], epochs: 2 {
-  rows D = B where std(r, G) > 0 and not done, limit: 64
-  x = if a then -b ^ 2 else { rank: 8, alpha: [1, 2..] }.rank
-  next beta = beta * 1.5
-}
-place p on cluster(gpus: 8) {
-  train policy on gpus(0, 8) { dp: 8 }
-}
-"#;
-
+use crate::mutate::{OTHER, PIECES, Random, mutate};
 use crate::syntax_dump::*;
-
-#[derive(Clone, Debug)]
-enum Edit {
-    Delete(usize, usize),
-    Insert(usize, String),
-    Copy(usize, usize, usize),
-}
-
-fn edit() -> impl Strategy<Value = Edit> {
-    let place = 0usize..3000;
-    let length = prop_oneof![Just(1usize), 1usize..12, 1usize..300];
-    let piece = prop_oneof![
-        "[ -~]{1,3}",
-        "\\PC{1,2}",
-        prop::sample::select(vec![
-            "{",
-            "}",
-            "(",
-            ")",
-            "[",
-            "]",
-            "\"",
-            "\n",
-            ";",
-            ",",
-            "=",
-            ":",
-            "..",
-            "//",
-            "#",
-            "\\",
-            "é",
-            "\u{1f600}",
-            "\u{feff}",
-            "\r\n",
-            "\t",
-            "\0",
-            " if ",
-            " then ",
-            " else ",
-            "\nparam ",
-            "\nstep over d {",
-            "\ntrain m {",
-            "\n}",
-            "\n  }\n",
-            " not ",
-            "1e",
-            "0x",
-            "1.",
-            "\\u{",
-            "\nreturn ",
-            "\n  // c\n",
-            " // c\n",
-            "\ndata d = ",
-            "-",
-            "not",
-        ])
-        .prop_map(str::to_string),
-    ];
-    prop_oneof![
-        (place.clone(), length.clone()).prop_map(|(at, n)| Edit::Delete(at, n)),
-        (place.clone(), piece).prop_map(|(at, text)| Edit::Insert(at, text)),
-        (place.clone(), length, place).prop_map(|(at, n, to)| Edit::Copy(at, n, to)),
-    ]
-}
-
-fn mutate(text: &str, edits: &[Edit]) -> String {
-    let mut chars: Vec<char> = text.chars().collect();
-    for edit in edits {
-        let count = chars.len().max(1);
-        match edit {
-            Edit::Delete(at, n) => {
-                let from = (at % count).min(chars.len());
-                let to = (from + n).min(chars.len());
-                chars.drain(from..to);
-            }
-            Edit::Insert(at, text) => {
-                let at = (at % count).min(chars.len());
-                chars.splice(at..at, text.chars());
-            }
-            Edit::Copy(at, n, to) => {
-                let from = (at % count).min(chars.len());
-                let end = (from + n).min(chars.len());
-                let copy: Vec<char> = chars[from..end].to_vec();
-                let to = (to % count).min(chars.len());
-                chars.splice(to..to, copy);
-            }
-        }
-    }
-    chars.into_iter().collect()
-}
 
 /// The characters that layout never touches.
 fn without_layout(text: &str) -> String {
@@ -158,11 +47,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn parse_and_format_handle_mutated_programs(
-        other in any::<bool>(),
-        edits in prop::collection::vec(edit(), 1..6),
-    ) {
-        check(&mutate(if other { OTHER } else { GRPO }, &edits))?;
+    fn parse_and_format_handle_mutated_programs(other in any::<bool>(), seed in any::<u64>()) {
+        check(&mutate(if other { OTHER } else { GRPO }, &mut Random::new(seed)))?;
     }
 
     /// Any white space between two words of a statement means the same.
@@ -192,17 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn parse_and_format_handle_any_token_sequence(
-        tokens in prop::collection::vec(
-            prop::sample::select(vec![
-                "a", "b", "1", "\"t\"", "(", ")", "[", "]", "{", "}", ",", ":", "=", "==", "..", ".", "-",
-                "+", "^", "if", "then", "else", "not", "and", "\n", "\n", ";", "// c\n", "\nparam",
-                "\ndata", "\nmodel", "step over d", "\ntrain", "\nlog", "\nminimize", "\nreturn",
-                "\nnext", "\nrows", "where", "on", "in", "\nfn", "->", "\n  ", "\nplace", "\neval every",
-            ]),
-            0..40,
-        ),
-    ) {
+    fn parse_and_format_handle_any_token_sequence(tokens in prop::collection::vec(prop::sample::select(PIECES), 0..40)) {
         check(&tokens.join(" "))?;
     }
 }

@@ -13,7 +13,7 @@ use rlhf_lang::syntax::ast::{File, ItemKind};
 use rlhf_lang::syntax::{forget, parse};
 
 /// Constructs that the shipped programs do not have.
-const OTHER: &str = r#"
+pub const OTHER: &str = r#"
 use "mine.rlhf" { f }
 param kind: "token" | "sequence" = "token"
 param n: int in 1..8 = 4
@@ -52,7 +52,8 @@ place p on cluster(gpus: 8) {
 }
 "#;
 
-const PIECES: &[&str] = &[
+/// The texts that are inserted: marks, and the language's own words, with which many mutants still parse.
+pub const PIECES: &[&str] = &[
     "{",
     "}",
     "(",
@@ -124,6 +125,16 @@ const PIECES: &[&str] = &[
     "axis",
     "iteration",
     "// allow(M109): why\n",
+    "r",
+    "lp",
+    "minimize",
+    "shift(lp, T)",
+    "len(roll, T)",
+    "answer(question, answer)[W: ..4]",
+    "rows D = B where r > 0",
+    "next policy = policy",
+    "fn f(x: float[..]) = f(x)",
+    "param q: int = q",
 ];
 
 /// xorshift64*: the same seed gives the same texts.
@@ -151,12 +162,12 @@ pub fn seeds() -> Vec<&'static str> {
     seeds
 }
 
-/// Applies one to six random edits: insertions, deletions and copies.
+/// Applies one to six random edits: insertions, deletions, copies and replacements of a word.
 pub fn mutate(seed: &str, random: &mut Random) -> String {
     let mut text = seed.to_string();
     for _ in 0..=random.below(6) {
         let at = boundary(&text, random.below(text.len() + 1));
-        match random.below(4) {
+        match random.below(5) {
             0 => {
                 let end = boundary(&text, (at + 1 + random.below(12)).min(text.len()));
                 text.replace_range(at.min(end)..end, "");
@@ -166,6 +177,11 @@ pub fn mutate(seed: &str, random: &mut Random) -> String {
                 let copy = text[at.min(end)..end].to_string();
                 let to = boundary(&text, random.below(text.len() + 1));
                 text.insert_str(to, &copy);
+            }
+            2 => {
+                let start = text[..at].rfind(' ').map_or(0, |space| space + 1);
+                let end = text[at..].find(' ').map_or(text.len(), |space| at + space);
+                text.replace_range(start..end, PIECES[random.below(PIECES.len())]);
             }
             _ => text.insert_str(at, PIECES[random.below(PIECES.len())]),
         }

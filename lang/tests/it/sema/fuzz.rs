@@ -10,93 +10,9 @@ use rlhf_lang::source::Sources;
 use rlhf_lang::syntax::ast::ItemKind;
 
 use super::check;
+use crate::mutate::{PIECES, Random, mutate};
 
 const SEED: &str = include_str!("grpo.rlhf");
-
-/// Words that a mutation puts in: the language's own, so that most mutants still parse.
-const WORDS: &[&str] = &[
-    "policy",
-    "anchor",
-    "roll",
-    "r",
-    "adv",
-    "lp",
-    "T",
-    "G",
-    "B",
-    "[B, G]",
-    "question",
-    "mean",
-    "sum",
-    "std",
-    "exp",
-    "logp",
-    "generate",
-    "entropy",
-    "train policy {",
-    "}",
-    "{",
-    "(",
-    ")",
-    "minimize",
-    "log",
-    "1",
-    "0.5",
-    "-1",
-    "1e400",
-    "\"text\"",
-    "..",
-    "=",
-    "==",
-    "if",
-    "then",
-    "else",
-    "fn f(x: float[..]) = f(x)",
-    "stop(",
-    "shift(lp, T)",
-    "min(",
-    "max(",
-    "len(roll, T)",
-    "answer(question, answer)[W: ..4]",
-    "rows D = B where r > 0",
-    "next policy = policy",
-    "state s: float = 0",
-    "param q: int = q",
-    "use std.kl { k1 }",
-    "iteration",
-    ",",
-    ":",
-    "\n",
-    "é",
-    "frozen(anchor)",
-    "causal(",
-    "pick(r, G, argmax(r, G))",
-    "clamp(",
-    "suffix_sum(",
-    "roll.text",
-    "value(",
-];
-
-fn mutant(edits: &[(usize, usize, usize)]) -> String {
-    let mut text: Vec<char> = SEED.chars().collect();
-    for (at, remove, word) in edits {
-        let at = at % (text.len() + 1);
-        let end = (at + remove).min(text.len());
-        let word = WORDS[word % WORDS.len()].chars();
-        text.splice(at..end, word);
-    }
-    text.into_iter().collect()
-}
-
-/// Replaces whole words, which keeps far more of the text parseable.
-fn swapped(edits: &[(usize, usize)]) -> String {
-    let mut words: Vec<&str> = SEED.split(' ').collect();
-    for (at, word) in edits {
-        let at = at % words.len();
-        words[at] = WORDS[word % WORDS.len()];
-    }
-    words.join(" ")
-}
 
 /// Labels and fixes lie inside their texts, between whole characters.
 fn assert_valid_spans(sources: &Sources, diagnostics: &[Diagnostic]) {
@@ -120,11 +36,11 @@ fn compile_checked(text: &str) -> Compiled {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 120, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 240, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn compile_handles_mutated_programs(edits in prop::collection::vec((0usize..4000, 0usize..12, 0usize..1000), 1..5)) {
-        let compiled = compile_checked(&mutant(&edits));
+    fn compile_handles_mutated_programs(seed in any::<u64>()) {
+        let compiled = compile_checked(&mutate(SEED, &mut Random::new(seed)));
         if let Some(graph) = &compiled.graph {
             show::text(graph);
             show::svg(graph);
@@ -132,22 +48,12 @@ proptest! {
     }
 
     #[test]
-    fn compile_never_panics_on_replaced_words(edits in prop::collection::vec((0usize..1000, 0usize..1000), 1..4)) {
-        let compiled = compile_checked(&swapped(&edits));
-        if let Some(graph) = &compiled.graph {
-            show::text(graph);
-            show::svg(graph);
-        }
-    }
-
-    #[test]
-    fn compile_expression_handles_any_word_sequence(words in prop::collection::vec(0usize..1000, 0..12)) {
-        let text: Vec<&str> = words.iter().map(|w| WORDS[w % WORDS.len()]).collect();
+    fn compile_expression_handles_any_word_sequence(words in prop::collection::vec(prop::sample::select(PIECES), 0..12)) {
         let inputs = [
             Input { name: "r".into(), axes: vec![("B".into(), Some(2)), ("G".into(), Some(3))], elem: Elem::Float },
             Input { name: "lp".into(), axes: vec![("B".into(), Some(2)), ("G".into(), Some(3)), ("T".into(), None)], elem: Elem::Float },
         ];
-        match compile_expression(&text.join(" "), &["std.ppo".into()], &inputs, &|_| None) {
+        match compile_expression(&words.join(" "), &["std.ppo".into()], &inputs, &|_| None) {
             Ok(expression) => prop_assert!((expression.value.0 as usize) < expression.graph.exprs.len()),
             Err((sources, diagnostics)) => {
                 prop_assert!(diagnostics.iter().any(|d| d.level == Level::Error));
