@@ -13,7 +13,6 @@ mod library;
 mod links;
 mod programs;
 mod readme;
-mod words;
 mod wrap;
 
 /// Fails with every complaint at once.
