@@ -60,7 +60,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="bench/run",
         description=__doc__,
-        epilog="Other comparisons: bench/run --everyday, --sampling, --decode, --race, --long-tail and --mixers.\n"
+        epilog="Other comparisons: bench/run --everyday, --sampling, --decode, --race and --long-tail.\n"
         "--smoke tries rlhf's side.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
