@@ -3,7 +3,8 @@
 import unittest
 from pathlib import Path
 
-from runs import ROOT, SMALL, Scene, weights, write_rows
+import rlhf
+from runs import ROOT, SMALL, Scene, command, weights, write_rows
 
 # The lengths differ, so that a mean over all tokens differs from a mean over responses.
 PAIRS = [{"prompt": f"what is {row}?", "chosen": "a b " * row + "c", "rejected": "no"} for row in range(6)]
@@ -78,6 +79,19 @@ class CriticWarmup(Scene):
                 self.assertEqual([round(1e3 * lr, 6) for lr in curve(resumed, "policy.lr")], [0, 0, 1, 2, 3, 3])
                 self.assertEqual([bool(norm) for norm in curve(resumed, "policy.grad_norm")], [False] * 2 + [True] * 4)
                 self.assertEqual([beta == 0.2 for beta in curve(resumed, "beta")], [True] * 3 + [False] * 3)
+
+
+class Ema(Scene):
+    def test_reference_moves_only_with_a_rate_and_a_branch_can_give_one(self) -> None:
+        words = ["ppo", *TASK, "steps=3", "lr=3e-3"]
+        fixed = self.train(*words, "--iterations=1", out="fixed")
+        self.assertNotIn("anchor", fixed.checkpoints)
+
+        code, output = command("run", "--from=fixed", "ema=1", "--out=branch", "--threads=1")
+        self.assertEqual(code, 0, output)
+        to_base, to_previous = curve(rlhf.load_run("branch"), "kl")[-2:]
+        self.assertGreater(abs(to_base), 1e-3)
+        self.assertLess(abs(to_previous), 1e-4)
 
 
 class Minibatch(Scene):

@@ -200,6 +200,11 @@ fn critic_warmup_leaves_the_policy_unchanged() {
 }
 
 #[test]
+fn ema_moves_the_reference_of_ppo() {
+    assert_script_passes("tests/tasks/algorithm_params.py", "Ema");
+}
+
+#[test]
 fn minibatch_divides_the_updates_of_grpo_and_dapo() {
     assert_script_passes("tests/tasks/algorithm_params.py", "Minibatch");
 }

@@ -124,9 +124,14 @@ impl<'a> Comparison<'a> {
             (0..).map(ModelId).zip(&after.models).filter(|(id, model)| after.changes(*id) && !is_new(model)),
         );
 
-        for (id, model) in
-            (0..).map(ModelId).zip(&after.models).filter(|(_, model)| is_new(model) && model.optim.is_none())
-        {
+        // A fixed reference that only begins to move, as with `ppo ema=`, starts from the weights that it had in the parent.
+        let was_fixed = |model: &Model| {
+            let mut former = (0..).map(ModelId).zip(&self.before.models);
+            !self.found.inheritance.replaced_models.contains(&model.name)
+                && former.any(|(id, other)| other.name == model.name && !self.before.changes(id))
+        };
+        let references = (0..).map(ModelId).zip(&after.models).filter(|(_, model)| model.optim.is_none());
+        for (id, model) in Vec::from_iter(references.filter(|(_, model)| is_new(model) && !was_fixed(model))) {
             let is_origin = |other: ModelId| after.head(other).checkpoint() == after.head(id).checkpoint();
             let nodes = after.dag.order().map(|id| after.dag.node(id));
             let calls = Vec::from_iter(nodes.filter(|node| node.kind.forwards().iter().any(|pass| pass.model == id)));
