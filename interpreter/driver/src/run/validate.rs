@@ -380,6 +380,9 @@ fn check(
         if dtype_follows_cpu && unavailable_model.is_none() {
             dtype = dtypes::on_this_cpu(graph, folder, observer);
         }
+        if let Some(resumed) = earlier.as_ref().filter(|_| !is_new) {
+            resumed.check_fixed_models(graph)?;
+        }
         if let Some(job) = stored {
             models::restore_templates(graph, folder, job, observer);
         }

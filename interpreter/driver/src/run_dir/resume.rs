@@ -8,7 +8,7 @@ use rlhf_base::save_index::{SaveIndex, damaged};
 use rlhf_base::user_files::{self, FolderKind};
 use rlhf_base::{eval_rows, untrusted};
 use rlhf_data::Split;
-use rlhf_lang::graph::{Const, Graph, Schedule};
+use rlhf_lang::graph::{Const, Graph, ModelId, Schedule};
 use rlhf_plan::job::{
     END_STATE, JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES, STAGING, STATE,
 };
@@ -161,6 +161,25 @@ impl StoredRun {
     /// The first iteration with work left: the saved one if its evaluations have not run, and otherwise the next.
     fn first_unfinished_iteration(&self) -> usize {
         if self.evaluated { self.iteration + 1 } else { self.iteration }
+    }
+
+    /// Refuses a branch with a model that `graph` takes as fixed, but whose weights may come from the parent.
+    pub(crate) fn check_fixed_models(&self, graph: &Graph) -> Result<()> {
+        let stored = &self.job.graph;
+        let mut ids = (0..stored.models.len().min(graph.models.len()) as u32).map(ModelId);
+        let Some(id) = ids.find(|id| stored.changes(*id) && !graph.changes(*id)) else { return Ok(()) };
+        if RunDir::new(&self.dir).json::<Manifest>(MANIFEST)?.branched_from.is_none() {
+            return Ok(());
+        }
+
+        let name = &graph.model(id).name;
+        Err(Error::usage(
+            format!(
+                "the program of `{}` switches `next {name}` off, so `{name}` would lose the weights that it has from the parent run",
+                self.dir.display()
+            ),
+            "finish this branch with the version of rlhf that began it, or start a new run from its saved models",
+        ))
     }
 
     /// Returns the stored placement; fails if it does not fit this graph.

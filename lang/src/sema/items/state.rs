@@ -274,8 +274,10 @@ impl Sema<'_> {
 
         self.used.insert(UsedItem::Model(model.0 as usize));
         self.used.insert(UsedItem::Model(toward.0 as usize));
-        // A model that never moves needs no weights of its own, and is not saved.
-        if self.as_const(rate).and_then(|rate| rate.number()) == Some(0.0) {
+        // A model whose update is switched off needs no weights of its own. A plain rate of 0 keeps them, so that a branch can
+        // freeze a model that has moved.
+        let is_conditional = matches!(value.kind, ExprKind::If { .. });
+        if is_conditional && self.as_const(rate).and_then(|rate| rate.number()) == Some(0.0) {
             return Some(());
         }
         self.draft.nodes.push(Node {

@@ -107,6 +107,7 @@ impl Branch {
         check_state(&state)?;
         shipped_data::restore(&state.program);
         let (before, _) = state.program.compile_graph(NO_STEP)?;
+        state.check_fixed_models(&before)?;
 
         // The program gets the form of a stored one, so that it equals that of a process which finds the branch on disk.
         let (given, length) = self.applied_to(&state)?;
