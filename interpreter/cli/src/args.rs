@@ -142,7 +142,7 @@ pub struct Check {
     /// Estimate the plan for this cluster, such as 2x8:h100-80g, instead of the one that the program names
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
-    /// Dtype of the models that declare none, in the estimates for a cluster [default: f32 on CPUs, bf16 on GPUs]
+    /// Dtype of the models that declare none, in the estimates for a cluster [default: that which a run would choose]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
     /// With 0, check a run that only evaluates, which needs no training rows and no optimizer

@@ -56,7 +56,7 @@ pub fn review(graph: &Graph) -> Vec<Diagnostic> {
     };
 
     let score = ignored_score(graph).map(|param| warning(param, "`measure=` scores the responses of an evaluation"));
-    // The command may be that of a training run, so its other settings get no warning. These two look as if they applied.
+    // The command may be that of a training run, so its other settings get no warning. Users expect these two to affect evaluations.
     let samples = graph.kinds().any(|kind| matches!(kind, NodeKind::Generate { .. }));
     let held = given("held").and_then(Param::source);
     let mut sources = graph.params.iter().filter(|param| param.ty == "data").filter_map(Param::source);

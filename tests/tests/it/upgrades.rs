@@ -64,6 +64,10 @@ fn sweep_extended_after_an_upgrade_runs_the_stored_program() {
     ship(&scene, &PROGRAM.replace("1e-3", "1e-4"));
     expect(&scene, "sweep sft batch=1,2,3 --out sweep", 0, "stored copy");
     assert_eq!(scene.read("sweep/batch=3/seed-0/program.rlhf"), PROGRAM);
+
+    ship(&scene, &PROGRAM.replace("batch", "rows_per_step"));
+    expect(&scene, "sweep sft batch=1,2,4 --out sweep", 0, "");
+    assert_eq!(scene.read("sweep/batch=4/seed-0/program.rlhf"), PROGRAM);
 }
 
 /// A scene with `tests/stored/shipped-0.4.0`: two runs of shipped programs after two of their four iterations, and their
@@ -127,11 +131,28 @@ fn rewrite_copies(scene: &Scene, run: &str, old: &str, new: &str) {
     scene.write(&path, &manifest.to_string());
 }
 
+/// Version 0.4.0 had a node for an update that is switched off.
+fn switch_off_ema(scene: &Scene) {
+    let update = "lerp(anchor, policy, 0.02)";
+    rewrite_copies(scene, "ppo_ema", update, &format!("if steps < 0 then {update} else anchor"));
+}
+
+#[test]
+fn stored_branch_never_loses_the_weights_of_a_reference() {
+    let scene = scene_with_released_runs();
+    switch_off_ema(&scene);
+    let mut manifest: Value = serde_json::from_str(&scene.read("ppo_ema/manifest.json")).unwrap();
+    manifest["branched_from"] = serde_json::json!({ "run": "parent", "iteration": 1 });
+    scene.write("ppo_ema/manifest.json", &manifest.to_string());
+
+    let ran = scene.rlhf(&["run", "--resume", "ppo_ema"]);
+    assert!(ran.code != 0 && ran.err.contains("`anchor`"), "{}", ran.err);
+}
+
 #[test]
 fn stored_plan_follows_its_calls_if_the_graph_loses_a_node() {
     let scene = scene_with_released_runs();
-    // Version 0.4.0 had a node for an update at a rate of 0.
-    rewrite_copies(&scene, "ppo_ema", "lerp(anchor, policy, 0.02)", "lerp(anchor, policy, 0.00)");
+    switch_off_ema(&scene);
     scene.train(&["--from", "ppo_ema", "--out", "branch"]);
     scene.train(&["--resume", "ppo_ema"]);
     assert_eq!(scene.metrics("ppo_ema", "step").len(), 4);

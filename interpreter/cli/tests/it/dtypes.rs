@@ -57,6 +57,17 @@ fn sweep_keeps_its_dtype_on_another_cpu() {
 }
 
 #[test]
+fn variants_of_a_sweep_share_a_dtype() {
+    let machine = machine_with(r#""dtype": "bfloat16""#);
+    for file in ["config.json", "tokenizer.json", "model.safetensors"] {
+        let text = machine.0.read(&format!("model/{file}"));
+        machine.0.write(&format!("exact/{file}"), &text.replace("bfloat16", "float32"));
+    }
+    machine.rlhf("sweep sums.rlhf base=exact,model --seeds 1 --no-save --out sweep", FAST, 0);
+    assert_eq!(dtype_of(&machine.0, "sweep/base=model/seed-0"), "f32");
+}
+
+#[test]
 fn processes_of_a_launcher_take_f32_on_any_cpu() {
     let machine = machine_with(r#""dtype": "bfloat16""#);
     let launched = [FAST, &[("RLHF_TASK", "0"), ("RLHF_TASKS", "2"), ("RLHF_MEET", "127.0.0.1:29500")]].concat();

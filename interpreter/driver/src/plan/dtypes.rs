@@ -21,7 +21,7 @@ use crate::hardware::machine;
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
 
 /// Recorded value of a plan that chose bf16 for devices whose default is f32. A plain `bf16` only says that the plan
-/// followed its GPUs' default, so the same plan runs in f32 on CPUs.
+/// followed its GPUs' default, so on CPUs the same plan takes theirs.
 const BF16_ON_CPUS: &str = "bf16, on CPUs too";
 
 /// Returns the default dtype of a command that takes any CPU, or the driver's first GPU.

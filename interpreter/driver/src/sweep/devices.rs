@@ -1,8 +1,8 @@
 //! The devices and dtypes of a sweep's runs, if the user requests none.
 //!
 //! The seeds of a variant share a device, and a stored sweep that has used only the CPU continues there. Otherwise a variant chooses
-//! for itself, since it alone may be too large for the GPUs. On a CPU the same holds for the dtype, whose default depends on the
-//! machine.
+//! for itself, since it alone may be too large for the GPUs. All runs on a CPU share a dtype, whose default would depend on
+//! the machine and on the variant's checkpoints.
 
 use rlhf_lang::graph::Dtype;
 
@@ -13,8 +13,6 @@ use crate::{DeviceType, Event, RunDir};
 /// The devices of a sweep as it was opened.
 pub(super) struct SweepDevices {
     was_on_cpu: bool,
-    /// The dtype of its first run on a CPU.
-    cpu_dtype: Option<Dtype>,
 }
 
 /// A device that earlier runs set for a new one.
@@ -27,14 +25,7 @@ pub(super) struct InheritedDevice {
 impl SweepDevices {
     pub fn new(stored: &[SweepRun]) -> SweepDevices {
         let devices = Vec::from_iter(stored.iter().filter_map(device_of));
-        let was_on_cpu = !devices.is_empty() && !devices.contains(&DeviceType::Cuda);
-        SweepDevices { was_on_cpu, cpu_dtype: stored.iter().find_map(cpu_dtype_of) }
-    }
-
-    /// Returns the dtype that `run` inherits if it takes the CPU. A saved run has its own.
-    pub fn inherited_cpu_dtype(&self, run: &SweepRun, runs: &[SweepRun]) -> Option<Dtype> {
-        let of_variant = runs.iter().filter(|other| other.index == run.index).find_map(cpu_dtype_of);
-        of_variant.or(self.cpu_dtype).filter(|_| run.state == RunState::New)
+        SweepDevices { was_on_cpu: !devices.is_empty() && !devices.contains(&DeviceType::Cuda) }
     }
 
     /// Returns the device that `run` inherits, given the present state of all runs. A saved run has its own.
@@ -73,8 +64,8 @@ fn device_of(run: &SweepRun) -> Option<DeviceType> {
     Some(RunDir::new(&run.dir).manifest().ok()?.device)
 }
 
-/// Returns the dtype of a saved or complete run on a CPU.
-fn cpu_dtype_of(run: &SweepRun) -> Option<Dtype> {
-    device_of(run).filter(|device| *device == DeviceType::Cpu)?;
-    Some(RunDir::new(&run.dir).manifest().ok()?.dtype)
+/// Returns the dtype of the saved or complete runs on a CPU.
+pub(super) fn cpu_dtype(runs: &[SweepRun]) -> Option<Dtype> {
+    let on_cpu = runs.iter().find(|run| device_of(run) == Some(DeviceType::Cpu))?;
+    Some(RunDir::new(&on_cpu.dir).manifest().ok()?.dtype)
 }

@@ -22,6 +22,7 @@ use rlhf_lang::source::Sources;
 use rlhf_reports::Input;
 use serde::Serialize;
 
+use crate::hardware::gpus;
 use crate::launch::{LauncherEnv, StopHandle};
 use crate::params::Params;
 use crate::run::{self, PendingRun};
@@ -151,9 +152,12 @@ impl Sweep {
         };
 
         let names = Vec::from_iter(programs.iter().map(|program| program.stem.as_str()));
-        let Grid { variants, programs, notices } = grid::expand(programs, params, seeds)?;
         let dir = options.out.clone();
         let dir = dir.unwrap_or_else(|| grid::default_dir(&names, params));
+        let current = Vec::from_iter(programs.iter().map(|program| program.clone().for_iterations(options.iterations)));
+        // A stored sweep may set a param that this version's program no longer has.
+        let Grid { variants, programs, notices } = grid::expand(&current, params, seeds)
+            .or_else(|error| grid::expand(&before_upgrade(&current, &dir), params, seeds).map_err(|_| error))?;
         let record =
             Record::new(&names.join(","), (options.seed..end).collect(), variants, notices, Record::earlier(&dir)?);
         let mut sweep = Sweep {
@@ -292,8 +296,12 @@ impl Sweep {
             options.device = Some(inherited.device);
             inherited.event().into_iter().for_each(|event| show(SweepEvent::Run(event)));
         }
-        if run::requested_device(options.device)? == Some(DeviceType::Cpu) {
-            options.dtype = options.dtype.or_else(|| devices.inherited_cpu_dtype(run, &self.runs()));
+        if run.state == RunState::New && options.dtype.is_none() {
+            let may_take_gpus = match run::requested_device(options.device)? {
+                Some(device) => device == DeviceType::Cuda,
+                None => !gpus::all().is_empty(),
+            };
+            options.dtype = devices::cpu_dtype(&self.runs()).filter(|_| !may_take_gpus);
         }
 
         let pending = PendingRun::new(&self.programs[run.index], &options)?;
@@ -394,6 +402,14 @@ impl Sweep {
         }
         Ok(())
     }
+}
+
+/// Returns the programs with the shipped texts that the runs of the sweep in `dir` have stored, if there are any.
+fn before_upgrade(programs: &[Program], dir: &Path) -> Vec<Program> {
+    let Ok(record) = Record::read(dir) else { return programs.to_vec() };
+    let runs = || record.variants.iter().flat_map(|variant| record.seeds.iter().map(|seed| variant.run_dir(*seed)));
+    let stored = |program| runs().find_map(|run| run::BeforeUpgrade::of(program, &RunDir::new(dir.join(run))));
+    programs.iter().map(|program| stored(program).map_or_else(|| program.clone(), |earlier| earlier.program)).collect()
 }
 
 impl RunState {

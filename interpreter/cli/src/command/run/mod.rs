@@ -95,7 +95,7 @@ pub fn origin(args: &Run) -> Result<Origin> {
 /// Opens the program of a new run, a resumed one or a branch.
 pub fn program(args: &Run) -> Result<Program> {
     match origin(args)? {
-        Origin::New(program) => Ok(program),
+        Origin::New(program) => Ok(program.for_iterations(args.iterations)),
         Origin::Resumed(dir, _) => Ok(StoredRun::read(&RunDir::new(dir))?.program),
         Origin::Branch(branch) => branch.open_program(),
     }
