@@ -101,6 +101,20 @@ class Inputs(Scene):
         self.assertEqual(Path("run/earlier-1/responses.jsonl").stat().st_size, sampled.st_size)
 
 
+class Comparisons(Scene):
+    def test_sweep_compares_two_models_by_a_metric_that_depends_on_them(self) -> None:
+        pairs = [{"prompt": f"what is {row}?", "chosen": f"it is {row}", "rejected": "no"} for row in range(24)]
+        write_rows("pairs.jsonl", pairs)
+        self.train("dpo", "base=./model", "pairs=pairs.jsonl", "steps=2", "lr=1e-2", out="trained")
+
+        words = ["dpo", "base=model,trained/policy", "held=pairs.jsonl", "--iterations=0", "--seeds=1", "--threads=1"]
+        code, output = command("sweep", *words, "--out=sweep")
+        self.assertEqual(code, 0, output)
+        [difference] = rlhf.compare("sweep").differences
+        self.assertEqual(difference["metric"], "held_chosen_logp")
+        self.assertNotEqual(difference["difference"], 0)
+
+
 class Algorithms(Scene):
     def test_every_algorithm_is_planned_without_training_state(self) -> None:
         shutil.copytree("model", "runs/sft/policy")

@@ -129,6 +129,13 @@ fn verdict_refuses_other_rows_and_other_measures() {
     assert_says(&compared_with_first("score=copy.py:letters held=reversed.jsonl"), "same", "24 prompts");
     assert_says(&compared_with_first("limit=2"), "worse", "different token limits");
 
+    let task = "data held = jsonl(\"test.jsonl\") { question: text from \"prompt\" }\nfn prompt() = chat(question)\n\
+                reward score(response: text) -> float = python(\"reward.py:letters\")\n";
+    scene.write("declared.rlhf", task);
+    scene.train(&["grpo", "base=./model", "task=declared.rlhf", "limit=6", "--iterations", "0", "--out", "declared"]);
+    let of_declared = verdict(&scene, &["first", "declared"]).to_string();
+    assert!(!of_declared.contains("different rows"), "{of_declared}");
+
     scene.write("reward.py", &reward.replace("/ 6", "/ 5"));
     assert_says(
         &compared_with_first("beta=0.1"),
@@ -193,4 +200,8 @@ fn verdict_and_table_of_a_sweep_have_each_task_of_a_mixture() {
 
     scene.train(&["grpo", "base=./model", "task=large.rlhf", "--iterations", "0", "--out", "alone"]);
     assert_says(&verdict(&scene, &["alone", "s/mix=1_1/seed-0"]), "same", "held_reward");
+
+    scene.train(&["grpo", "base=./model", "task=small.rlhf,large.rlhf", "--iterations", "0", "--out", "both"]);
+    let responses = scene.lines("both/responses.jsonl");
+    assert_eq!([&responses[0]["task"], &responses[responses.len() - 1]["task"]], ["small", "large"]);
 }

@@ -68,6 +68,11 @@ fn only_evaluating_needs_no_training_rows_or_state() {
 }
 
 #[test]
+fn only_evaluating_compares_models() {
+    assert_script_passes("tests/tasks/only_evaluating.py", "Comparisons");
+}
+
+#[test]
 fn only_evaluating_is_planned_for_every_algorithm() {
     assert_script_passes("tests/tasks/only_evaluating.py", "Algorithms");
 }

@@ -88,10 +88,17 @@ impl LastEvaluation {
         let mut files = BTreeMap::new();
         let mut found = vec![];
         for task in tasks::all(&run.facts) {
-            for (position, name) in metrics::task_evaluations(run, task).iter().enumerate() {
+            let names = metrics::task_evaluations(run, task);
+            let is_relative = |name: &String| run.facts.relative_to_start.contains(name);
+            let first_absolute = names.iter().position(|name| !is_relative(name));
+            for (position, name) in names.iter().enumerate() {
                 let direction = run.facts.direction(name);
+                let is_compared = position == 0 || Some(position) == first_absolute || direction.is_some();
                 let last = run.evals.iter().rfind(|report| report.metrics.contains_key(name));
-                let Some(last) = last.filter(|_| position == 0 || direction.is_some()) else { continue };
+                // Before training, a metric that compares a model with its own start is the same for every model.
+                let Some(last) = last.filter(|last| is_compared && (last.iteration > 0 || !is_relative(name))) else {
+                    continue;
+                };
 
                 let rows = scored_rows(files.entry(last.iteration).or_insert_with(|| parse(last.iteration)), name);
                 if !rows.is_empty() {

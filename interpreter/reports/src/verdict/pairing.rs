@@ -34,7 +34,7 @@ enum RowIdentity {
     /// The runs have read the same files, though their rewards may have asked for different columns.
     DeclaredCells,
     AllCells,
-    /// An older run has stored no checksum of the cells.
+    /// An older run has stored no checksum of the cells, or the runs have declared different columns.
     PromptAndPosition,
 }
 
@@ -114,7 +114,12 @@ impl RowIdentity {
         let files = Vec::from_iter(runs.iter().map(|run| run.measure.as_ref().map(|measure| &measure.data)));
         let has_same_files = files.iter().all(|data| *data == files[0] && data.is_some_and(|data| !data.is_empty()));
 
-        if rows.clone().any(|row| row.row_id.is_none()) {
+        let fits = |identity| runs.iter().all(|run| check_rows([runs[0], run], identity).is_ok());
+        // Two programs may declare different columns of one file.
+        let has_other_columns =
+            || has_same_files && !fits(RowIdentity::DeclaredCells) && fits(RowIdentity::PromptAndPosition);
+
+        if rows.clone().any(|row| row.row_id.is_none()) || has_other_columns() {
             RowIdentity::PromptAndPosition
         } else if has_same_files || rows.any(|row| row.cells_id.is_none()) {
             RowIdentity::DeclaredCells
@@ -149,7 +154,8 @@ fn check_rows(runs: [&MetricRows; 2], identity: RowIdentity) -> Result<(), Strin
         return Ok(());
     }
     Err(format!(
-        "the runs were evaluated on different rows ({} and {}, with {} in common). Evaluate both models with the same `held=`",
+        "the runs were evaluated on different rows ({} and {}, with {} in common). Evaluate both models with the same `held=` and \
+         `--iterations 0`",
         count(first.len(), "row"),
         count(other.len(), "row"),
         first.intersection(&other).count()

@@ -57,7 +57,8 @@ impl Caveat {
             }
             Caveat::MissingSeeds => "The seeds that only one of two variants has completed are left out.",
             Caveat::FewPrompts => {
-                "Too few prompts carry the result for an interval to be reliable. Evaluate on at least 20."
+                "There are too few prompts for a reliable interval. Evaluate on at least 20, and on more if their numbers of \
+                 copies or of tokens are uneven."
             }
             Caveat::UnscoredPrompts => "The prompts that got no score in one of the runs are left out.",
             Caveat::Failures => {
@@ -73,7 +74,7 @@ impl Caveat {
             }
             Caveat::BestCheckpoint => {
                 "A run starts from a checkpoint that was chosen for its best evaluation. If that was on these rows, its score \
-                 is too good."
+                 is biased upwards."
             }
             Caveat::UnknownMeasure => {
                 "The stored program of a run cannot be read, so make sure yourself that the runs measure the same thing."
@@ -91,6 +92,7 @@ pub(super) fn difference(difference: &Difference, baseline: &str, refusal: Optio
         Outcome::Higher => "is higher than",
         Outcome::Lower => "is lower than",
         Outcome::Same => "scores the same as",
+        Outcome::Undecided if figures.as_ref().is_some_and(|figures| !figures.includes_zero()) => "may differ from",
         Outcome::Undecided => "is not clearly different from",
         Outcome::Incomparable => "cannot be compared with",
     };

@@ -26,9 +26,9 @@ impl<'a> Rank<'a> {
             let eval_report = frame.report();
             report.metrics.extend(eval_report.metrics);
             // The evaluations of a mixture's tasks have calls of the same names.
-            let task = setup.graph.mixed_tasks().iter().find(|task| task.evals.contains(&eval));
+            let task = setup.task_of_eval(eval);
             for (call, seconds) in eval_report.seconds {
-                let name = task.map_or(call.clone(), |task| name_in_mixture(&task.name, &call));
+                let name = task.map_or(call.clone(), |task| name_in_mixture(task, &call));
                 *report.seconds.entry(name).or_default() += seconds;
             }
             report.total_seconds += start.elapsed().as_secs_f64();

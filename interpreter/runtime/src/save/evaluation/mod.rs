@@ -175,9 +175,11 @@ impl<'a> EvaluatedRows<'a> {
                 derived.for_each(|(_, value)| *value = None);
             }
         }
-        if self.keys.len() > MAX_ROWS && !graph.only_evaluates() {
-            let message =
-                format!("the gain covers the first {MAX_ROWS} of {} evaluated rows and samples", self.keys.len());
+        if self.keys.len() > MAX_ROWS {
+            let message = format!(
+                "gains and comparisons cover the first {MAX_ROWS} of {} evaluated rows and samples",
+                self.keys.len()
+            );
             setup.warn_once(
                 Fault::new(message).help("the metrics cover all; `held_rows=` draws fewer from every source"),
             );

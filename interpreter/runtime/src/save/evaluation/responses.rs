@@ -66,6 +66,8 @@ struct PairLine<'a> {
 /// The call and the row that a response comes from.
 #[derive(Serialize)]
 struct ResponseOrigin<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    task: Option<&'a str>,
     call: &'a str,
     row: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,6 +100,7 @@ pub fn write_responses(setup: &Setup, eval: usize, axis: AxisId, frame: &mut Fra
     let failures = failures.collect::<Result<Vec<_>>>()?;
     let Some((data, ..)) = graph.loads(scope).next() else { return Ok(()) };
     let cells_of = shown_cells(setup, scope, data);
+    let task = setup.task_of_eval(eval);
 
     for call in calls.iter().filter(|call| graph.maker(call.rollout.id).is_some_and(is_sampling)) {
         let exchanges = gather_exchanges(setup, call, frame)?;
@@ -122,7 +125,13 @@ pub fn write_responses(setup: &Setup, eval: usize, axis: AxisId, frame: &mut Fra
                 reward: call.reward(index).filter(|_| is_scored),
                 finished: call.rollout.infos[index].finished,
                 metrics: metrics.collect(),
-                origin: ResponseOrigin { call: call.name, row, source: call.source(index), columns: cells_of(row)? },
+                origin: ResponseOrigin {
+                    task,
+                    call: call.name,
+                    row,
+                    source: call.source(index),
+                    columns: cells_of(row)?,
+                },
                 sample: lines.last().filter(|last| last.origin.row == row).map_or(0, |last| last.sample + 1),
             });
         }
