@@ -20,9 +20,8 @@ from transformers import AutoConfig, AutoModelForCausalLM, logging
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT), str(ROOT / "tests/reference")]
-from executable import succeed
-
 from bench.dry_card.models import SHAPES, keep_layers
+from executable import succeed
 
 # The fewest layers that include each kind of layer.
 LAYERS = {
