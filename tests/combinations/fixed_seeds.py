@@ -16,6 +16,7 @@ from features import (
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
 FIXED_SEEDS = [
+    7,
     56,
     110,
     199,
