@@ -138,3 +138,16 @@ fn metric_direction_follows_the_record_and_the_name() {
     }
     assert_eq!(facts.direction("toxicity_score"), None);
 }
+
+#[test]
+fn metrics_of_a_scores_terms_describe_the_trained_responses() {
+    let (_, text) = rlhf_shipped::algorithms().iter().find(|(name, _)| *name == "remax").expect("it is shipped");
+    let (trained, baseline) = ("  r      = score(roll)\n", "  base_r = score(greedy)\n");
+    let swapped = text.replace(&[trained, baseline].concat(), &[baseline, trained].concat());
+    assert_ne!(swapped, *text);
+
+    let graph = graph(check(&swapped, &[("score", "task,mine.py:short")]));
+    let parts_of = |name: &str| graph.unfolded(graph.metrics.iter().find(|metric| metric.name == name).unwrap().expr);
+    let only_in_reward = |part| parts_of("reward").contains(part) && !parts_of("greedy").contains(part);
+    assert!(parts_of("score.short").iter().any(only_in_reward));
+}

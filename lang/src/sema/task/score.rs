@@ -3,13 +3,13 @@
 //! The score is a weighted sum with one *term* per entry of `score=a,b`, and the weights of `weights=`. A reward may
 //! leave a response unscored; its value is then *none*, which behaves like NaN.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ast::{self, Arg, BinaryOp, ItemKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{
-    AxisId, Builtin, Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId,
-    RewardOrigin, RolloutId, RolloutReward, Scope, Type,
+    AxisId, Builtin, Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, NodeKind, Op, Per, Reduce,
+    RewardId, RewardOrigin, RolloutId, RolloutReward, Scope, Type,
 };
 use crate::sema::exprs::args::{label, required};
 use crate::sema::{Def, Env, PROGRAM, Sema, Val};
@@ -24,8 +24,8 @@ pub(crate) struct Scoring {
     /// The terms of the sum. They are declared at the first call, so a program that never calls `score` loads no reward.
     /// Empty after an error.
     terms: Option<Vec<Term>>,
-    /// The mean of each term in the body that is being lowered, if there are several.
-    metrics: Vec<Metric>,
+    /// The mean of each term in the body that is being lowered, if there are several, with the rollout of a step's call.
+    metrics: Vec<(Metric, Option<RolloutId>)>,
     /// During `score(more, before: text)`: the rollout, and the text that its responses continue.
     continued: Option<(RolloutId, ExprRef)>,
     /// The unweighted terms of each sum so far.
@@ -150,9 +150,16 @@ impl Sema<'_> {
         }
     }
 
-    /// Takes the metrics that `log_term` has collected for the body that was just lowered.
+    /// Takes the metrics that `log_term` has collected for the body that was just lowered. If `score` is called several times,
+    /// each name goes to the first call whose responses are trained on, or else to the first call.
     pub(crate) fn take_score_metrics(&mut self) -> Vec<Metric> {
-        self.task.as_mut().map_or(vec![], |task| std::mem::take(&mut task.scoring.metrics))
+        let mut candidates = self.task.as_mut().map_or(vec![], |task| std::mem::take(&mut task.scoring.metrics));
+        let updates = self.draft.nodes.iter().filter(|node| matches!(node.kind, NodeKind::Train(_)));
+        let trained = Vec::from_iter(updates.flat_map(|node| node.kind.forwards()).map(|forward| forward.rollout));
+        candidates.sort_by_key(|(_, rollout)| !rollout.is_some_and(|rollout| trained.contains(&rollout)));
+
+        let mut names = BTreeSet::new();
+        candidates.into_iter().map(|(metric, _)| metric).filter(|metric| names.insert(metric.name.clone())).collect()
     }
 
     /// Whether anything has called `score(roll)`.
@@ -193,7 +200,7 @@ impl Sema<'_> {
             let mut value = self.term_value(term.scorer, rollout, call, &node)?;
             parts.push(value);
             if terms.len() > 1 {
-                self.log_term(&term.name, value, span);
+                self.log_term(&term.name, rollout, value, span);
             }
 
             if term.weight != 1.0 {
@@ -311,11 +318,18 @@ impl Sema<'_> {
         Some(values)
     }
 
-    /// Logs a term's mean as `score.TERM`, or as `held_score.TERM` in an evaluation. If `score` is called several
-    /// times, only the first call logs each name.
-    fn log_term(&mut self, term: &str, value: ExprRef, span: Span) -> Option<()> {
-        let is_evaluation = self.body.as_ref()?.scope != Scope::Step;
-        self.log_mean(format!("{}score.{term}", if is_evaluation { "held_" } else { "" }), value, span)
+    /// Logs a term's mean as `score.TERM`, or as `held_score.TERM` in an evaluation.
+    fn log_term(&mut self, term: &str, rollout: RolloutId, value: ExprRef, span: Span) -> Option<()> {
+        if self.body.as_ref()?.scope != Scope::Step {
+            return self.log_mean(format!("held_score.{term}"), value, span);
+        }
+        let name = self.qualified(&format!("score.{term}"));
+        if self.effects.logged.iter().all(|(_, logged, _)| *logged != name) {
+            self.effects.logged.push((false, name.clone(), span));
+        }
+        let expr = self.mean_over_task(value, span)?;
+        self.task.as_mut()?.scoring.metrics.push((Metric { name, expr, span }, Some(rollout)));
+        Some(())
     }
 
     /// Logs the mean of a value, unless a metric has that name.
@@ -325,7 +339,7 @@ impl Sema<'_> {
         if self.effects.logged.iter().all(|(_, logged, _)| *logged != name) {
             let expr = self.mean_over_task(value, span)?;
             self.effects.logged.push((is_evaluation, name.clone(), span));
-            self.task.as_mut()?.scoring.metrics.push(Metric { name, expr, span });
+            self.task.as_mut()?.scoring.metrics.push((Metric { name, expr, span }, None));
         }
         Some(())
     }
