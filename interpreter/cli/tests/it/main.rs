@@ -2,7 +2,6 @@
 
 mod commands;
 mod devices;
-mod dtypes;
 mod hub;
 mod launch;
 mod machines;
