@@ -403,7 +403,9 @@ class Stages(Scene):
         self.assertIn("6 of 6 have", succeed(*words).replace(" │", ""))
 
         write_rows("demos.jsonl", [{"prompt": "other", "completion": "a"}])
-        self.assertIn("has changed or is gone since `first` trained on it", succeed(*words).replace(" │", ""))
+        warned, _, summary = succeed(*words).replace(" │", "").partition("1 iteration in")
+        self.assertIn("has changed or is gone since `first` trained on it", warned)
+        self.assertIn("R437", summary)
 
     def test_branch_refuses_a_reference_from_before_its_parent(self):
         self.train(*self.sft, out="first")

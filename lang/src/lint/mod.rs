@@ -282,6 +282,7 @@ rules! {
     DirectCopiesHang r434_direct_copies_hang: Outside,
     PromptedUnlikeBase r435_prompted_unlike_base: Outside,
     AveragedMetric r436_averaged_metric: Outside,
+    TrainingFileChanged r437_training_file_changed: Outside,
 }
 
 /// A diagnostic code with its explanation.

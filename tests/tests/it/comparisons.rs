@@ -101,6 +101,12 @@ fn verdict_compares_a_new_run_with_one_of_0_4_0_and_models_that_were_only_evalua
     assert_says(&of_leak, "undecided", "M118");
     assert_says(&of_leak, "undecided", "may differ from");
 
+    let trained_rows = scene.read("train.jsonl");
+    scene.write("train.jsonl", trained_rows.split_once('\n').unwrap().1);
+    run(&scene, "edited", "base=trained --iterations 0");
+    assert_says(&verdict(&scene, &["before", "edited"]), "better", "R437");
+    scene.write("train.jsonl", &trained_rows);
+
     let ran = scene.rlhf(&["report", "before", "after"]);
     assert!(ran.err.starts_with("`after` is better than `before` in held_reward: the difference is +"), "{}", ran.err);
     assert_eq!(ran.out, "comparison.html\n");

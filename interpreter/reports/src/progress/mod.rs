@@ -25,8 +25,14 @@ pub use ties::Teaching;
 use ties::TieHistory;
 
 /// The warnings that a summary repeats. A constant answer has its own line there.
-const REPEATED_CODES: [Code; 5] =
-    [Code::NothingLearnt, Code::ConstantReward, Code::RewardExploited, Code::ChosenLessLikely, Code::TrainTestOverlap];
+const REPEATED_CODES: [Code; 6] = [
+    Code::NothingLearnt,
+    Code::ConstantReward,
+    Code::RewardExploited,
+    Code::ChosenLessLikely,
+    Code::TrainTestOverlap,
+    Code::TrainingFileChanged,
+];
 
 /// Follows the reports of a run that trains, and raises each concern once.
 pub struct ProgressGuard {

@@ -8,7 +8,6 @@ use rlhf_formats::eval_row::{EvalRow, by_prompt};
 use rlhf_graph::Direction;
 use rlhf_graph::diag::{Code, Level};
 
-use crate::diagnostics::RunDiagnostic;
 use crate::metrics;
 use crate::run::{DTYPE, Run, SEED};
 use crate::tasks;
@@ -63,6 +62,8 @@ pub(super) struct MetricRows {
     pub has_omitted_rows: bool,
     /// Whether the run has warned that its model may have been trained on held-out rows.
     pub may_have_leaked: bool,
+    /// Whether the run could not look for such rows.
+    pub has_changed_training_file: bool,
 }
 
 /// The fields of an [`EvalRow`] that identify it, and its value of one metric.
@@ -92,10 +93,8 @@ impl LastEvaluation {
         };
         let setting =
             |wanted: &str| run.settings.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
-        let is_leak = |found: &RunDiagnostic| {
-            found.level == Level::Warning && Code::parse(&found.code) == Some(Code::TrainTestOverlap)
-        };
-        let may_have_leaked = run.diagnostics.iter().any(is_leak);
+        let has_warned =
+            |code: Code| run.diagnostics.iter().any(|found| found.level == Level::Warning && found.code == code);
 
         let mut files = BTreeMap::new();
         let mut found = vec![];
@@ -122,7 +121,8 @@ impl LastEvaluation {
                         dtype: setting(DTYPE),
                         iteration: last.iteration,
                         is_complete: run.end.is_none(),
-                        may_have_leaked,
+                        may_have_leaked: has_warned(Code::TrainTestOverlap),
+                        has_changed_training_file: has_warned(Code::TrainingFileChanged),
                         measure: measure(name),
                         rows: scored_rows(stored, name),
                         has_omitted_rows: stored.iter().any(|row| row.eval == first.eval && row.omitted_rows.is_some()),

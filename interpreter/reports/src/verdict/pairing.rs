@@ -219,7 +219,7 @@ fn check_tokens(runs: [&MetricRows; 2], measure: &Measure) -> Result<(), String>
 }
 
 /// The differences between the runs that do not prevent a comparison, each with whether it is present.
-fn differences(runs: &[&MetricRows]) -> [(Caveat, bool); 9] {
+fn differences(runs: &[&MetricRows]) -> [(Caveat, bool); 10] {
     let trained_for = BTreeSet::from_iter(runs.iter().map(|run| run.iteration).filter(|iteration| *iteration > 0));
     let sampling = BTreeSet::from_iter(runs.iter().filter_map(|run| Some(&run.measure.as_ref()?.sampling)));
     let prompts = |run: &MetricRows| HashSet::<u32>::from_iter(run.rows.iter().map(|row| row.prompt_id));
@@ -231,6 +231,7 @@ fn differences(runs: &[&MetricRows]) -> [(Caveat, bool); 9] {
         (Caveat::OtherDtype, runs.iter().any(|run| run.dtype != runs[0].dtype)),
         (Caveat::OtherPrompts, runs.iter().any(|run| prompts(run) != first_prompts)),
         (Caveat::Leak, runs.iter().any(|run| run.may_have_leaked)),
+        (Caveat::UnknownTrainingRows, runs.iter().any(|run| run.has_changed_training_file)),
         (Caveat::FirstRows, runs.iter().any(|run| run.has_omitted_rows)),
         (Caveat::Failures, runs.iter().flat_map(|run| &run.rows).any(|row| row.has_failed)),
         (Caveat::UnknownMeasure, runs.iter().any(|run| run.measure.is_none())),

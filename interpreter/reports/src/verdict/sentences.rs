@@ -18,6 +18,7 @@ pub(super) enum Caveat {
     OneSeed,
     Untrained,
     Leak,
+    UnknownTrainingRows,
     MissingSeeds,
     FewPrompts,
     FirstRows,
@@ -65,6 +66,10 @@ impl Caveat {
             Caveat::Leak => {
                 "A run has warned that its model may have been trained on the held-out rows (M118). If so, its score shows \
                  what it has memorised, so no winner is named."
+            }
+            Caveat::UnknownTrainingRows => {
+                "A file that one of the models was trained on has changed or is gone (R437). If held-out rows were moved out of \
+                 it, that model's score shows what it has memorised."
             }
             Caveat::MissingSeeds => "The seeds that only one of two variants has completed are left out.",
             Caveat::FewPrompts => {

@@ -233,6 +233,7 @@ codes! {
     R434 DirectCopiesHang,
     R435 PromptedUnlikeBase,
     R436 AveragedMetric,
+    R437 TrainingFileChanged,
 }
 
 impl Code {

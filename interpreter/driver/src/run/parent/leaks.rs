@@ -90,7 +90,7 @@ fn changed_file_warning(held: &Data, trained: &Data, ancestor: &RunDir) -> Diagn
         ancestor.path().display(),
         held.name
     );
-    Diagnostic::warning(Code::NotChecked, held.path_span, message)
+    Diagnostic::warning(Code::TrainingFileChanged, held.path_span, message)
         .help("rows that were moved out of that file have been trained on; if there are none, ignore this")
 }
 
