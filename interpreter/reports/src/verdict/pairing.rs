@@ -69,29 +69,21 @@ impl Pairing {
             }
         }
 
-        let all_prompts = prompt_values(&runs, identity, Blamed::FailedRuns);
-        let is_scored =
-            Vec::from_iter((0..all_prompts[0].len()).map(|prompt| all_prompts.iter().all(|run| run[prompt].1 > 0.0)));
-        let scored = |by_run: Vec<Vec<(f64, f64)>>| -> Vec<Vec<(f64, f64)>> {
-            let of_run =
-                |prompts: Vec<_>| prompts.into_iter().zip(&is_scored).filter(|(_, is)| **is).map(|(x, _)| x).collect();
-            by_run.into_iter().map(of_run).collect()
-        };
-        let by_run = scored(all_prompts);
+        let by_run = prompt_values(&runs, identity, Blamed::FailedRuns);
         let prompts = by_run[0].len();
         if prompts < 2 {
             return Err("fewer than two prompts have a value in all runs".into());
         }
 
-        let replicates_of =
-            |by_run: &[Vec<(f64, f64)>]| Vec::from_iter(by_run.iter().map(|prompts| Replicate::of(prompts)));
-        let estimate_of = |replicates: &[Replicate]| match replicates.split_at(seeds[0]) {
-            (baseline, variant) if is_paired_by_seed => Estimate::paired(baseline, variant),
-            (baseline, variant) => Estimate::independent(baseline, variant),
+        let estimate_of = |by_run: &[Vec<(f64, f64)>]| {
+            let [baseline, variant] = replicates(by_run, seeds[0]);
+            if is_paired_by_seed {
+                Estimate::paired(&baseline, &variant)
+            } else {
+                Estimate::independent(&baseline, &variant)
+            }
         };
-        let replicates = replicates_of(&by_run);
-        let (baseline, variant) = replicates.split_at(seeds[0]);
-        let estimate = estimate_of(&replicates);
+        let estimate = estimate_of(&by_run);
         if !(estimate.difference + estimate.standard_error()).is_finite() {
             return Err("the values are too large for an error to be computed".into());
         }
@@ -110,16 +102,16 @@ impl Pairing {
             (coverage, true),
             (Caveat::MissingSeeds, seeds != available),
             (Caveat::FewPrompts, by_run.iter().any(has_few_prompts)),
-            (Caveat::UnscoredPrompts, prompts < is_scored.len()),
+            (Caveat::UnscoredPrompts, runs[0].rows.iter().any(|row| row.prompt >= prompts)),
         ];
         let caveats = conditions.into_iter().chain(differences(&runs)).filter(|(_, holds)| *holds);
         let caveats = BTreeSet::from_iter(caveats.map(|(caveat, _)| caveat));
-        let with_ties = || scored(prompt_values(&runs, identity, Blamed::AllRuns));
+        let with_ties = || estimate_of(&prompt_values(&runs, identity, Blamed::AllRuns));
 
         Ok(Pairing {
             estimate,
-            without_failures: caveats.contains(&Caveat::Failures).then(|| estimate_of(&replicates_of(&with_ties()))),
-            means: [baseline, variant].map(|runs| Replicate::mean_of(runs).mean),
+            without_failures: caveats.contains(&Caveat::Failures).then(with_ties),
+            means: replicates(&by_run, seeds[0]).map(|runs| Replicate::mean_of(&runs).mean),
             seeds,
             is_paired_by_seed,
             prompts,
@@ -238,7 +230,13 @@ fn differences(runs: &[&MetricRows]) -> [(Caveat, bool); 10] {
     ]
 }
 
-/// The value and the weight of each prompt in each run, all of which have the same rows. The weight is 0 without a value.
+/// The runs of the baseline, which are the first `baseline_seeds`, and those of the variant.
+fn replicates(by_run: &[Vec<(f64, f64)>], baseline_seeds: usize) -> [Vec<Replicate>; 2] {
+    let (baseline, variant) = by_run.split_at(baseline_seeds);
+    [baseline, variant].map(|runs| runs.iter().map(|prompts| Replicate::of(prompts)).collect())
+}
+
+/// For each run, the value and the weight of each prompt that has a value in all runs. The runs have the same rows.
 ///
 /// A substitute for a failed reward measures nothing, so such a row counts with the worst value that it has in any run.
 fn prompt_values(runs: &[&MetricRows], identity: RowIdentity, blamed: Blamed) -> Vec<Vec<(f64, f64)>> {
@@ -269,5 +267,8 @@ fn prompt_values(runs: &[&MetricRows], identity: RowIdentity, blamed: Blamed) ->
         }
         Vec::from_iter(sums.into_iter().map(|(sum, weight)| (sum / weight, weight)))
     };
-    runs.iter().map(of_run).collect()
+    let by_run = Vec::from_iter(runs.iter().map(of_run));
+
+    let scored = Vec::from_iter((0..prompts).filter(|prompt| by_run.iter().all(|run| run[*prompt].1 > 0.0)));
+    by_run.iter().map(|run| scored.iter().map(|prompt| run[*prompt]).collect()).collect()
 }
