@@ -35,6 +35,12 @@ void quieten() {
 #endif
 }
 
+// libtorch's flight recorder keeps a record of each collective, and nothing here reads them. Only a variable turns it off,
+// which is set while the executable loads, before there are threads.
+[[gnu::constructor]] void disable_flight_recorder() {
+  setenv("TORCH_FR_BUFFER_SIZE", "0", /*overwrite=*/0);
+}
+
 } // namespace
 
 struct Device {

@@ -29,11 +29,11 @@ class RendezvousStore final : public c10d::PrefixStore {
   }
 
   std::vector<std::vector<uint8_t>> multiGet(const std::vector<std::string>& keys) override {
-    std::vector<std::vector<uint8_t>> values;
+    std::vector<std::string> own_keys;
     for (const auto& key : keys) {
-      values.push_back(PrefixStore::get(renumbered(key)));
+      own_keys.push_back(renumbered(key));
     }
-    return values;
+    return PrefixStore::multiGet(own_keys);
   }
 
   // The timeout that libtorch passes is its default, and not that of the store below.
