@@ -4,13 +4,13 @@
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::eos::SENTINEL;
 use super::rendered_turn::Bridge;
 use super::{Tokenizer, Turn};
 use crate::split::thoughts::without_tags;
-use crate::{Conversation, answer_of};
+use crate::{Conversation, Message, answer_of};
 
 /// Characters of a missing text that a diagnostic quotes.
 const MAX_QUOTED_CHARS: usize = 60;
@@ -82,6 +82,34 @@ impl Tokenizer {
             }
         }
         Ok(())
+    }
+
+    /// Fails with D324 if a user message from index `from` on makes the template move the system message or the tools there, as
+    /// some of Mistral's do. Earlier turns keep their tokens, so the model would read that text again in each turn.
+    pub(super) fn check_opening_stays(&self, chat: &Conversation, from: usize) -> Result<()> {
+        const MARK: &str = "opening_mark";
+        let has_system = chat.messages.first().is_some_and(|first| first.role() == "system");
+        let has_tools = chat.variables().any(|(name, tools)| name == "tools" && tools.get(0).is_some());
+        if !(has_system || has_tools) || chat.messages[from..].iter().all(|message| message.role() != "user") {
+            return Ok(());
+        }
+
+        let turns = [("system", MARK), ("user", "What is said?"), ("assistant", SENTINEL), ("user", "And then?")];
+        let messages = turns[usize::from(!has_system)..].iter().map(|(role, text)| Message::new(*role, *text));
+        let parameters = json!({ "type": "object", "properties": {} });
+        let tool =
+            json!({ "type": "function", "function": { "name": MARK, "description": MARK, "parameters": parameters } });
+        let probe =
+            chat.with(Vec::from_iter(messages)).add_variables(has_tools.then(|| ("tools".into(), json!([tool]))));
+
+        let rendered = self.render(&probe, Turn::Open).unwrap_or_default();
+        if !rendered.split_once(SENTINEL).is_some_and(|(_, later)| later.contains(MARK)) {
+            return Ok(());
+        }
+        let message = "the chat template moves the system message or the tools to the last user message";
+        let help = "earlier turns keep their tokens, so each turn would repeat that text; give the model a `template:` that \
+                    only appends";
+        Err(Box::new(Diagnostic::bare(Code::TextNotRead, message).help(help)))
     }
 
     /// Fails with D324 if appending the messages from index `from` on makes the template change the text of the earlier

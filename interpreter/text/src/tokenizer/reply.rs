@@ -97,6 +97,7 @@ impl Tokenizer {
         let reply_start = chat.messages.len() - messages.len();
         self.check_messages_read(&chat, reply_start, turn, &bridge.rest)?;
         self.check_history_kept(&chat, reply_start, turn, &bridge)?;
+        self.check_opening_stays(&chat, reply_start)?;
         Ok(bridge)
     }
 }

@@ -74,6 +74,7 @@ impl Tokenizer {
         self.check_messages_read(&chat, 0, Turn::Closed, &masked.text)?;
         if masked.text != rendered.text {
             check_text_read(&rendered.text, &masked.text)?;
+            self.check_opening_stays(&chat, from)?;
             warnings.push(if shortened.is_some() { move_warning() } else { rewrite_warning() });
         }
         warnings.splice(..0, self.dropped_fields(&chat, from, &masked.text[prompt_text.len()..]));

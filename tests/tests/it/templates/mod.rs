@@ -19,12 +19,7 @@ use comparison::{Failure, Outcome};
 
 const PASSES: &str = "yes";
 /// The templates of the families in `docs/guides/models.md`.
-const FAMILIES: &str =
-    r"^(gemma3?(_training)?$|gemma4|llama3|mistral|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)";
-
-/// The templates that move the system message and the tools to the last user message. A known fault: rlhf keeps them in the earlier
-/// turns too, so these differ from transformers in conversations that have either, and several user messages.
-const MOVING_TEMPLATES: [&str; 2] = ["mistral_7b_v0_3", "mistral_nemo"];
+const FAMILIES: &str = r"^(gemma3?(_training)?$|gemma4|llama3|mistral(_v\d)?(_training)?$|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)";
 
 fn own_templates() -> PathBuf {
     root().join("interpreter/text/tests/fixtures/templates")
@@ -72,15 +67,7 @@ fn own_templates_match_transformers() {
 
 #[test]
 fn slow_every_published_template_passes_or_is_refused_as_the_manual_says() {
-    let (_files, mut templates) = templates(variable("RLHF_TEMPLATES").as_ref());
-    let is_moving = |template: &mut Template| MOVING_TEMPLATES.iter().any(|name| template.name.starts_with(name));
-    for template in templates.extract_if(.., is_moving) {
-        let mut differences = vec![];
-        verdicts(&template, &mut differences);
-        let shapes = differences.iter().map(|difference| difference.split([' ', ':']).nth(1).unwrap());
-        assert_eq!(BTreeSet::from_iter(shapes), BTreeSet::from(["suauaua", "sucaukt", "sutuaut", "udaua"]));
-    }
-
+    let (_files, templates) = templates(variable("RLHF_TEMPLATES").as_ref());
     let families = rlhf_text::pattern(FAMILIES);
     let mut rows = String::new();
     for (verdicts, names) in table(&templates).iter().rev() {
