@@ -80,6 +80,8 @@ def mini_swe(question):
     from minisweagent.models.litellm_model import LitellmModel
 
     settings = yaml.safe_load((package_dir / "config/mini.yaml").read_text())["agent"]
+    # By default, the agent summarizes long conversations, and stops if it does not know the model's context window.
+    settings["context"] = {"context_class": "full"}
     result = DefaultAgent(LitellmModel(model_name="openai/policy"), LocalEnvironment(), **settings).run(question)
     with open("sum") as file:
         calls.append(int(file.read()))

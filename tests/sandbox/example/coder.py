@@ -27,6 +27,8 @@ class Sandboxed(LocalEnvironment):
 
 def solve(repo, issue):
     config = get_config_from_spec("mini.yaml")
+    # By default, the harness summarizes long conversations, and stops if it does not know the model's context window.
+    config["agent"]["context"] = {"context_class": "full"}
     model = LitellmModel(model_name="openai/policy", **config["model"])
     with workspace(repo) as sandbox:
         try:

@@ -19,6 +19,8 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 task = json.load(sys.stdin)
 harness = [sys.executable, "-m", "minisweagent", "--yolo", "--exit-immediately", "--model", "openai/policy"]
 harness += ["--config", "mini.yaml", "--config", "agent.step_limit=20", "--task", task["issue"]]
+# By default, the harness summarizes long conversations, and stops if it does not know the model's context window.
+harness += ["--config", "agent.context.context_class=full"]
 variables = VARIABLES | {
     name: os.environ[name] for name in ["OPENAI_BASE_URL", "OPENAI_API_KEY", "MSWEA_COST_TRACKING"]
 }
