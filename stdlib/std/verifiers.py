@@ -1,4 +1,4 @@
-"""`agent("std.verifiers:run", args: { env: { taskset: { id: "…" } } })`: an environment of verifiers 0.4 as an agent."""
+"""`agent("std.verifiers:run", args: { env: { taskset: { id: "…" } } })`: an environment of verifiers 0.5 as an agent."""
 
 import itertools
 import os
@@ -6,8 +6,11 @@ from typing import Any
 
 try:
     import verifiers.v1 as vf
+
+    # verifiers imports its modules on first use. These names fail at once if `renderers` has the wrong version.
+    from verifiers.v1 import EvalClientConfig, ModelContext
 except ImportError as error:
-    raise ImportError(f"{error}; std.verifiers needs `pip install verifiers==0.4.0 renderers==0.4.1`") from error
+    raise ImportError(f"{error}; std.verifiers needs `pip install verifiers==0.5.2 renderers==0.4.1`") from error
 
 POLICY = "policy"
 # The end of an error's message, which says why a harness has exited. A failure is shown with 2,000 characters at most.
@@ -38,9 +41,9 @@ async def run(index: int, env: dict[str, Any]) -> dict[str, float]:
     if task is None:
         raise ConfigurationError(f"the taskset `{config.taskset.id}` has no task at index {index}; shorten the `range`")
 
-    client = vf.EvalClientConfig(base_url=os.environ["OPENAI_BASE_URL"], api_key_var="OPENAI_API_KEY")
+    client = EvalClientConfig(base_url=os.environ["OPENAI_BASE_URL"], api_key_var="OPENAI_API_KEY")
     async with environment.serving():
-        episode = await environment.run_episode(task, vf.ModelContext(model=POLICY, client=client))
+        episode = await environment.run_episode(task, ModelContext(model=POLICY, client=client))
     raise_recorded_errors(episode)
 
     traces = [trace for trace in episode.traces if trace.agent.config.model == POLICY]
@@ -75,6 +78,9 @@ def describe(record: Any) -> str:
 
 def scores(trace: Any) -> dict[str, float]:
     """The weighted sum of a trace's rewards, with each of them and each metric beside it."""
+    # A dropped trace can have some of its rewards, but their sum is not its score.
+    if (reason := getattr(trace, "dropped", None)) is not None:
+        raise RolloutError(f"verifiers has dropped the rollout: {reason}")
     if not trace.rewards or None in trace.rewards.values():
         raise RolloutError(f"the rollout was not scored; it stopped with `{trace.stop_condition}`")
 

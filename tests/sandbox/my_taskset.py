@@ -1,4 +1,4 @@
-"""A taskset of verifiers 0.4, under the name that the manual uses."""
+"""A taskset of verifiers 0.5, under the name that the manual uses."""
 
 import os
 
