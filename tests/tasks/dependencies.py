@@ -403,9 +403,18 @@ class Stages(Scene):
         self.assertIn("6 of 6 have", succeed(*words).replace(" │", ""))
 
         write_rows("demos.jsonl", [{"prompt": "other", "completion": "a"}])
-        warned, _, summary = succeed(*words).replace(" │", "").partition("1 iteration in")
-        self.assertIn("has changed or is gone since `first` trained on it", warned)
-        self.assertIn("R437", summary)
+        # The summary repeats the warning.
+        self.assertEqual(
+            succeed(*words).replace(" │", "").count("has changed or is gone since `first` trained on it"), 2
+        )
+
+    def test_changed_file_of_the_parent_hides_no_leak_of_the_grandparent(self):
+        self.train(*self.sft, out="first")
+        write_rows("other.jsonl", [{"prompt": f"other {row}", "completion": "a"} for row in range(8)])
+        words = ["sft", *SMALL[1:], "steps=1"]
+        self.train(*words, "base=first", "demos=other.jsonl", out="second")
+        write_rows("other.jsonl", [{"prompt": "changed", "completion": "a"}])
+        self.assertIn("`first` may have", succeed("run", "sft", "base=second", "held=demos.jsonl", "--iterations=0"))
 
     def test_branch_refuses_a_reference_from_before_its_parent(self):
         self.train(*self.sft, out="first")

@@ -27,14 +27,16 @@ pub fn find(run: &Validated, current: &BTreeSet<Input>, ancestors: &[RunDir]) ->
     let warning = |(id, scope): (DataId, Scope)| {
         let data = Some(&run.graph.data[id.0 as usize]).filter(|data| !is_known(data))?;
         let held_out = ScopeRows { graph: &run.graph, scope, id, located: located(data, folder)?, folder, split: None };
-        ancestors.iter().find_map(|ancestor| compare(&held_out, data_input(data, current), ancestor))
+        most_serious(ancestors.iter().filter_map(|ancestor| compare(&held_out, data_input(data, current), ancestor)))
     };
     evaluated(&run.graph).into_iter().filter_map(warning).collect()
 }
 
 /// Compares held-out rows with the training rows of one earlier run. `input` is the record of their files.
 fn compare(held_out: &ScopeRows, input: Option<&Input>, ancestor: &RunDir) -> Option<Diagnostic> {
-    ancestor.graph()?.by_task().iter().find_map(|task| compare_with_task(held_out, input, ancestor, task))
+    most_serious(
+        ancestor.graph()?.by_task().iter().filter_map(|task| compare_with_task(held_out, input, ancestor, task)),
+    )
 }
 
 /// [`compare`] for the `graph` of one task of the earlier run.
@@ -48,7 +50,7 @@ fn compare_with_task(
     let recorded = ancestor.manifest().ok()?.inputs;
 
     let held = &held_out.located;
-    graph.loads(Scope::Step).filter(|(id, ..)| graph.pool(*id).is_none()).find_map(|(id, ..)| {
+    let warnings = graph.loads(Scope::Step).filter(|(id, ..)| graph.pool(*id).is_none()).filter_map(|(id, ..)| {
         // If the held-out file has the checksum of the training file, it is that file, wherever that was.
         let data = &graph.data[id.0 as usize];
         let checksum = data_input(data, &recorded).map(|input| &input.sha256);
@@ -67,7 +69,15 @@ fn compare_with_task(
 
         let has_changed = !is_same_file && inputs::data_digest(data, &program_folder).as_ref() != Some(checksum?);
         has_changed.then(|| changed_file_warning(held, data, ancestor))
-    })
+    });
+    most_serious(warnings)
+}
+
+/// The first known leak, or else the first warning. No file is read after a leak.
+fn most_serious(mut warnings: impl Iterator<Item = Diagnostic>) -> Option<Diagnostic> {
+    let is_leak = |warning: &Diagnostic| warning.has_code_in(&[Code::TrainTestOverlap]);
+    let first = warnings.next()?;
+    if is_leak(&first) { Some(first) } else { warnings.find(is_leak).or(Some(first)) }
 }
 
 fn leak_warning(leak: &Leak, held: &Data, trained: &Data, ancestor: &RunDir) -> Diagnostic {
