@@ -102,10 +102,14 @@ fn changes_text(tokenizer: &Tokenizer, message: &Message, field: &str) -> Option
     Some(others.into_iter().any(|other| render(other).as_ref() != Some(&text)))
 }
 
-fn ignores_tools(tokenizer: &Tokenizer) -> bool {
+/// The template variable for a single tool, which a probe can find by its `name`.
+pub(crate) fn probe_tools(name: &str) -> (String, serde_json::Value) {
     let parameters = json!({"type": "object", "properties": {}});
-    let tools =
-        json!([{"type": "function", "function": {"name": SENTINEL, "description": "", "parameters": parameters}}]);
-    let chat = Conversation::user("What is said?").add_variables([("tools".into(), tools)]);
+    let function = json!({"name": name, "description": "", "parameters": parameters});
+    ("tools".into(), json!([{"type": "function", "function": function}]))
+}
+
+fn ignores_tools(tokenizer: &Tokenizer) -> bool {
+    let chat = Conversation::user("What is said?").add_variables([probe_tools(SENTINEL)]);
     tokenizer.render(&chat, Turn::Open).is_ok_and(|text| !text.contains(SENTINEL))
 }

@@ -4,11 +4,12 @@
 
 use rlhf_base::Result;
 use rlhf_graph::diag::{Code, Diagnostic};
-use serde_json::{Value as Json, json};
+use serde_json::Value as Json;
 
 use super::eos::SENTINEL;
 use super::rendered_turn::Bridge;
 use super::{Tokenizer, Turn};
+use crate::message_fields::probe_tools;
 use crate::split::thoughts::without_tags;
 use crate::{Conversation, Message, answer_of};
 
@@ -96,14 +97,15 @@ impl Tokenizer {
 
         let turns = [("system", MARK), ("user", "What is said?"), ("assistant", SENTINEL), ("user", "And then?")];
         let messages = turns[usize::from(!has_system)..].iter().map(|(role, text)| Message::new(*role, *text));
-        let parameters = json!({ "type": "object", "properties": {} });
-        let tool =
-            json!({ "type": "function", "function": { "name": MARK, "description": MARK, "parameters": parameters } });
-        let probe =
-            chat.with(Vec::from_iter(messages)).add_variables(has_tools.then(|| ("tools".into(), json!([tool]))));
+        let probe = chat.with(Vec::from_iter(messages)).add_variables(has_tools.then(|| probe_tools(MARK)));
 
-        let rendered = self.render(&probe, Turn::Open).unwrap_or_default();
-        if !rendered.split_once(SENTINEL).is_some_and(|(_, later)| later.contains(MARK)) {
+        // A template that writes the text in every turn has moved nothing.
+        let render = |messages: &[Message]| self.render(&probe.with(messages), Turn::Open).unwrap_or_default();
+        let has_moved = |(earlier, later): (&str, &str)| {
+            let first_prompt = || render(&probe.messages[..probe.messages.len() - 2]);
+            later.contains(MARK) && earlier.matches(MARK).count() < first_prompt().matches(MARK).count()
+        };
+        if !render(&probe.messages).split_once(SENTINEL).is_some_and(has_moved) {
             return Ok(());
         }
         let message = "the chat template moves the system message or the tools to the last user message";

@@ -1,13 +1,14 @@
 //! Conversations through the real executables: with an environment, and with an agent.
 
 use rlhf_test_support::variable;
-use rlhf_text::big_integers;
+use rlhf_text::{Conversation, Message, Turn, big_integers};
 use serde_json::json;
 
 use super::cases::{Case, Template, outline, templates, words};
 use super::comparison::{compare_texts, rollout};
 use super::own_templates;
 use super::scripted::ScriptedModel;
+use super::thoughts::model_with;
 
 /// A program that plays the column `messages` with the environment `class`, and then `thread` with the agent.
 pub fn program(class: &str) -> String {
@@ -94,4 +95,23 @@ fn slow_episodes_follow_the_published_templates_part_1() {
 #[test]
 fn slow_episodes_follow_the_published_templates_part_2() {
     play_published(1);
+}
+
+#[test]
+fn reply_is_refused_only_if_the_template_moves_the_system_message_to_it() {
+    let file = std::path::Path::new(&variable("RLHF_TRL_TEMPLATES")).join("mistral_nemo.jinja");
+    let moving = std::fs::read_to_string(file).unwrap();
+    let repeating = "{% for m in messages if m.role != 'system' %}{{ m.role }}: \
+                     {{ messages[0].content if m.role == 'user' }}{{ m.content + eos_token }}{% endfor %}\
+                     {{ 'assistant: ' if add_generation_prompt }}";
+    let turns =
+        [("system", "Be brief."), ("user", "Who?"), ("assistant", "Me.")].map(|(role, text)| Message::new(role, text));
+
+    for (template, history, refusal) in
+        [(&*moving, &turns[..], Some("D324")), (&*moving, &turns[1..], None), (repeating, &turns[..], None)]
+    {
+        let tokens = model_with(template, "</s>").tokens;
+        let reply = tokens.reply(&Conversation::new(history), &[], &[Message::new("user", "Why?")], Turn::Open);
+        assert_eq!(reply.err().as_ref().map(|error| error.code.as_str()), refusal, "{history:?}");
+    }
 }
