@@ -85,19 +85,21 @@ impl Tokenizer {
         Ok(())
     }
 
-    /// Fails with D324 if a user message from index `from` on makes the template move the system message or the tools there, as
-    /// some of Mistral's do. Earlier turns keep their tokens, so the model would read that text again in each turn.
+    /// Fails with D324 if the messages from index `from` on make the template take the system message or the tools out of an
+    /// earlier turn, as some of Mistral's do. Those move both to the last user message, and drop the system message if a tool's
+    /// result comes last.
     pub(super) fn check_opening_stays(&self, chat: &Conversation, from: usize) -> Result<()> {
         const MARK: &str = "opening_mark";
         let has_system = chat.messages.first().is_some_and(|first| first.role() == "system");
         let has_tools = chat.variables().any(|(name, tools)| name == "tools" && tools.get(0).is_some());
-        if !(has_system || has_tools) || chat.messages[from..].iter().all(|message| message.role() != "user") {
+        let may_move_tools = has_tools && chat.messages[from..].iter().any(|message| message.role() == "user");
+        if !(has_system || may_move_tools) {
             return Ok(());
         }
 
         let turns = [("system", MARK), ("user", "What is said?"), ("assistant", SENTINEL), ("user", "And then?")];
         let messages = turns[usize::from(!has_system)..].iter().map(|(role, text)| Message::new(*role, *text));
-        let probe = chat.with(Vec::from_iter(messages)).add_variables(has_tools.then(|| probe_tools(MARK)));
+        let probe = chat.with(Vec::from_iter(messages)).add_variables(may_move_tools.then(|| probe_tools(MARK)));
 
         // A template that writes the text in every turn has moved nothing.
         let render = |messages: &[Message]| self.render(&probe.with(messages), Turn::Open).unwrap_or_default();
@@ -109,8 +111,8 @@ impl Tokenizer {
             return Ok(());
         }
         let message = "the chat template moves the system message or the tools to the last user message";
-        let help = "earlier turns keep their tokens, so each turn would repeat that text; give the model a `template:` that \
-                    only appends";
+        let help = "earlier turns keep their tokens, so the model would read another text than when it is served; give it a \
+                    `template:` that only appends";
         Err(Box::new(Diagnostic::bare(Code::TextNotRead, message).help(help)))
     }
 
