@@ -612,6 +612,7 @@ def first_adapter(features: Features) -> str:
     lora = policy_lora(features).replace("rank: 4", f"rank: {rank}")
     step = ["gold = answer(question, answer)[W: ..8]", "train policy { minimize -mean(logp(policy, gold)) }"]
     lines = [
+        *(["// allow(D326): the text is enough"] if features.get("images") else []),
         'data sums = jsonl("sums.jsonl") { question: text, answer: text }',
         f'model policy = causal("./{features["family"]}", {lora}, optim: adamw(lr: 5e-3))',
         *block("step over sums[B: 2], iterations: 1", step),
