@@ -20,6 +20,8 @@ BALANCE_COEFFICIENT = 1.0
 SFT_RUN = "sft"
 # The metric that is 0 in every run.
 IDENTITY_GAP = "identity_gap"
+# Lets a call or a dataset leave out the images of its rows.
+IGNORE_IMAGES = "// allow(D326): the text is enough"
 
 
 class CallKind(Enum):
@@ -571,7 +573,7 @@ class Program:
 
     def allowance(self) -> str:
         """The comment above a call whose rows have images, which the agent does not take."""
-        return "// allow(D326): the text is enough\n  " if self.get("agent") and self.get("images") else ""
+        return f"{IGNORE_IMAGES}\n  " if self.get("agent") and self.get("images") else ""
 
     def generate(self, name: str, expression: str) -> None:
         self.before_training.append(f"{self.allowance()}{name} = {expression}")
@@ -612,7 +614,7 @@ def first_adapter(features: Features) -> str:
     lora = policy_lora(features).replace("rank: 4", f"rank: {rank}")
     step = ["gold = answer(question, answer)[W: ..8]", "train policy { minimize -mean(logp(policy, gold)) }"]
     lines = [
-        *(["// allow(D326): the text is enough"] if features.get("images") else []),
+        *([IGNORE_IMAGES] if features.get("images") else []),
         'data sums = jsonl("sums.jsonl") { question: text, answer: text }',
         f'model policy = causal("./{features["family"]}", {lora}, optim: adamw(lr: 5e-3))',
         *block("step over sums[B: 2], iterations: 1", step),

@@ -56,6 +56,23 @@ class Camera:
     def step(self, text): return Image.open("0.png"), 0, False
 def marked(seen): return float(seen == "<image>")
 """
+RULER = """
+class Ruler:
+    def reset(self, picture): self.width = picture.width
+    def step(self, text): return "", self.width, True
+"""
+SAMPLED_AHEAD = """
+data rows = jsonl("rows.jsonl") { question: text, images: image[], picture: image }
+model policy = causal("./model", optim: adamw(1e-2))
+model anchor = frozen(policy)
+env ruler(picture: image) = python("ruler.py:Ruler", turns: 1)
+step over rows[B: 2], iterations: 3 {
+  roll = generate(policy, chat(question, images: images), with: ruler(picture), stale: 2..2)[G: 2, T: ..4]
+  ref = logp(anchor, roll)
+  train policy { minimize -mean(exp(logp(policy, roll) - roll.logp)) }
+  log width: mean(roll.reward), age: max(roll.age), is_initial: if max(abs(ref - roll.logp)) < 1e-4 then 1 else 0
+}
+"""
 BROWSER = """
 import collections, dataclasses, numpy
 from PIL import Image
@@ -237,6 +254,24 @@ class Runs(Scene):
         self.assertNotIn("has changed", command("run", "--resume", "copy", "--iterations=2").stderr)
         IMAGES[0].resize((50, 50)).save("0.png")
         self.assertIn("one of its images has changed", command("run", "--resume", "run", "--iterations=2").stderr)
+
+    def test_stored_episodes_are_played_again_only_if_their_arguments_change(self):
+        def resume(run):
+            done = command("run", "--resume", run)
+            self.assertEqual(done.returncode, 0, done.stderr)
+            return [steps(run)[-1][name] for name in ("width", "age", "is_initial")]
+
+        rows = [{"question": "what?", "images": [uri], "picture": "0.png"} for uri in URIS]
+        write_rows(rows)
+        Path("p.rlhf").write_text(SAMPLED_AHEAD)
+        Path("ruler.py").write_text(RULER)
+        train("--iterations=2")
+        shutil.copytree("run", "copy")
+
+        write_rows(row | {"remark": "unread"} for row in rows)
+        self.assertEqual(resume("copy"), [IMAGES[0].width, 2, 1])
+        IMAGES[0].resize((50, 50)).save("0.png")
+        self.assertEqual(resume("run"), [50, 1, 0])
 
     def test_chat_matches_the_run_and_uses_the_adapters_image_processor(self):
         def chat(*parts, role="user", model="./model"):

@@ -55,8 +55,9 @@ pub struct ResponseInfo {
     /// The number of tokens from the environment. Each reply outside thread 0 counts one more, for the marker that
     /// names its thread in the packed form.
     pub env_tokens: usize,
-    /// See [`Response::given`].
+    /// See [`Response::given`] and [`Response::begun_in`].
     pub given: usize,
+    pub begun_in: usize,
     /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
     pub episode_words: usize,
     /// The length of its routing records; 0 where they are not read.
@@ -83,6 +84,8 @@ pub struct Response {
     pub tokens: Vec<u32>,
     /// The number of leading tokens that come from `prefix:`.
     pub given: usize,
+    /// The iteration in which its sampling began. After an edit of its row, that is later than for the rest of its batch.
+    pub begun_in: usize,
     /// Context between its tokens: an environment's replies, or what the assistant has not written in the data.
     pub env_tokens: Vec<EnvTokens>,
     /// The log-probability of each token as sampled; zeros for a text of the data.
@@ -123,6 +126,7 @@ impl Response {
             routing: RoutingRecords::default(),
             ages: vec![],
             given: 0,
+            begun_in: 0,
             episode,
             written: None,
             text: LazyText::default(),
@@ -232,6 +236,7 @@ impl ResponseInfo {
             prompt_tokens: response.prompt.len(),
             tokens: response.tokens.len(),
             given: response.given,
+            begun_in: response.begun_in,
             env_tokens: response
                 .env_tokens
                 .iter()

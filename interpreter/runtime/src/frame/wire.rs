@@ -54,7 +54,7 @@ impl ResponseInfo {
                 info.reward.to_bits() as i64,
                 pair(info.given, info.routing_words),
                 pair(info.prompt_image_words, info.image_words),
-                info.candidates as i64,
+                pair(info.begun_in, info.candidates),
             ]
         });
         Tensor::from_slice(&words.collect::<Vec<_>>()).view([infos.len() as i64, Self::WORDS as i64])
@@ -68,6 +68,7 @@ impl ResponseInfo {
                 [prompt, lengths, episode].map(pair);
             let (given, routing_words) = pair(routing);
             let (prompt_image_words, image_words) = pair(images);
+            let (begun_in, candidates) = pair(candidates);
             ResponseInfo {
                 id: 0,
                 slot: Slot(slot as u32),
@@ -77,8 +78,9 @@ impl ResponseInfo {
                 env_tokens,
                 episode_words,
                 routing_words,
-                candidates: candidates as usize,
+                candidates,
                 given,
+                begun_in,
                 prompt_image_words,
                 image_words,
                 finished: flags & 2 != 0,
@@ -237,6 +239,7 @@ impl Rollout {
                 prompt: prompt.clone(),
                 tokens,
                 given: info.given,
+                begun_in: info.begun_in,
                 env_tokens: replies.as_chunks().0.chunk_by(|a, b| a[0] == b[0]).map(reply).collect(),
                 logp: logp.by_ref().take(info.tokens).collect(),
                 likeliest: likeliest.by_ref().take(info.candidates).collect(),

@@ -147,7 +147,7 @@ impl<'a> Rank<'a> {
                 copies.load_models(Some(restore), comm.messages())?;
                 schedule.resume(state.position, &state.changed_data)?;
                 schedule.end_if_exhausted(saver.resumed().iteration, schedule.position());
-                generator.resume(saver.resumed().iteration, state.responses)?;
+                generator.resume(saver.resumed().iteration, state.responses, &state.changed_data)?;
             }
         }
         saver.plan_exports(&copies)?;

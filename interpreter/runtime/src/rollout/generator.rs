@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope};
+use rlhf_graph::{DataId, Member, ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 use rlhf_plan::kv_cache::CacheBudget;
 use tch::Tensor;
@@ -68,12 +68,22 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Takes the responses of the resume state after `iteration`.
-    pub fn resume(&mut self, iteration: usize, stored: Vec<(NodeId, StoredResponses)>) -> Result<()> {
+    /// Takes the responses of the resume state after `iteration`. The files of the `changed` datasets differ since then.
+    pub fn resume(
+        &mut self,
+        iteration: usize,
+        stored: Vec<(NodeId, StoredResponses)>,
+        changed: &[DataId],
+    ) -> Result<()> {
+        let setup = self.setup;
+        // An image file may be replaced without a change of its row.
+        let may_differ = |data: DataId| !setup.has_same_rows(data) || setup.tables[data.0 as usize].has_images();
+        let edited = setup.graph.loads(Scope::Step).any(|(data, ..)| changed.contains(&data) && may_differ(data));
+
         for (id, responses) in stored {
             let first = self.setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
             let template = OpenBatch { is_saved_here: self.setup.rank == first, ..OpenBatch::default() };
-            self.open.insert(id, OpenResponses::restore(iteration, &responses, &template)?);
+            self.open.insert(id, OpenResponses::restore(iteration, &responses, &template, edited)?);
         }
         Ok(())
     }

@@ -28,6 +28,11 @@ pub type OpenBatches = BTreeMap<BatchKey, OpenBatch>;
 pub struct OpenResponse {
     /// The checksum of the prompt and the prefix. Format 3 has none.
     pub prompt: Option<u64>,
+    /// The checksum of its episode's start, or 0 without an environment. States before 0.5.0 have none.
+    pub start: Option<u64>,
+    /// The iteration in which it began. No token is older.
+    #[serde(default)]
+    pub begun_in: usize,
     #[serde(skip)]
     pub tokens: Vec<u32>,
     /// The first tokens, which come from `prefix:`. Since format 6.
@@ -49,6 +54,15 @@ pub struct OpenResponse {
     pub episode: Option<OpenEpisode>,
 }
 
+impl OpenResponse {
+    /// Whether it began as `fresh` does. A resumed run may have other prompts and arguments, if its data or its rewards have
+    /// changed.
+    pub fn continues(&self, fresh: &OpenResponse) -> bool {
+        let agrees = |stored: Option<u64>, now| stored.is_none() || stored == now;
+        agrees(self.prompt, fresh.prompt) && agrees(self.start, fresh.start) && self.top_logprobs == fresh.top_logprobs
+    }
+}
+
 /// This replica's responses of a batch; until the first sampling round of a resumed run, those of all replicas.
 #[derive(Clone, Default)]
 pub struct OpenBatch {
@@ -68,7 +82,8 @@ type IndexEntry<R> = (BatchKey, usize, usize, R);
 
 impl OpenResponses {
     /// Reads the responses of the resume state after `iteration`. `template` has the other fields of their batches.
-    pub fn restore(iteration: usize, stored: &StoredResponses, template: &OpenBatch) -> Result<Self> {
+    /// If their rows may be `edited`, this leaves out the episodes whose starts cannot be compared.
+    pub fn restore(iteration: usize, stored: &StoredResponses, template: &OpenBatch, edited: bool) -> Result<Self> {
         let mut batches = OpenBatches::new();
         let mut add = |entries: Vec<IndexEntry<OpenResponse>>, words: Vec<i64>, routing: Vec<i64>| {
             let mut rest = &words[..];
@@ -78,7 +93,9 @@ impl OpenResponses {
                 let (ids, logp) = token_words::unpack(&mut rest, length.saturating_mul(response.top_logprobs))?;
                 response.likeliest = ids.into_iter().zip(logp).collect();
                 response.routing = token_words::unpack_routing(&mut routing)?;
-                batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
+                if !(edited && response.episode.is_some() && response.start.is_none()) {
+                    batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
+                }
             }
             Ok::<_, Fault>(())
         };

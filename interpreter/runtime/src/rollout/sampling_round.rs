@@ -72,6 +72,8 @@ pub struct RoundBatch<'a> {
     pub keys: Vec<u64>,
     /// The case of each prompt.
     pub cases: Vec<usize>,
+    /// The start of each prompt's episodes; `None` for a prompt without an environment.
+    starts: Vec<Option<EpisodeStart>>,
     pub assignment: Assignment,
     /// The end of its slice, in tokens and in turns.
     token_end: usize,
@@ -103,7 +105,7 @@ pub struct RoundResponse {
 }
 
 impl<'a> SamplingRound<'a> {
-    /// The round of a call in a frame, given the batches that earlier rounds have begun.
+    /// The round of a call in a frame, given the batches that earlier rounds have begun. Collective over the section.
     pub fn new(call: RolloutCall<'a>, id: NodeId, frame: &'a Frame, open: &OpenBatches) -> Result<Self> {
         let rank = call.setup.rank;
         let stale = call.staleness();
@@ -113,26 +115,39 @@ impl<'a> SamplingRound<'a> {
             queue => queue.iter().map(|(batch, frame)| ((batch.number, 0), frame)).collect(),
         };
 
+        let cases = call.cases()?;
+        let begun_in = frame.iteration;
         let mut batches = vec![];
         let mut responses = vec![];
         for (batch_index, (key, frame)) in frames.into_iter().enumerate() {
             let prompts = call.prompts(frame)?;
             let slice = stale.lookahead() - batch_index;
-            let batch = RoundBatch {
+            let mut batch = RoundBatch {
                 key,
                 frame,
                 keys: sample_keys(&call.rows(frame)?),
                 cases: call.cases_of_prompts(frame)?,
+                starts: vec![None; prompts.len()],
                 assignment: Assignment::new(call, mesh, &prompts, frame)?,
                 prompts,
                 token_end: stale.slice_end(slice, call.max_tokens),
                 turn_end: stale.slice_end(slice, call.max_turns()),
             };
+            for (case, with) in cases.iter().enumerate().filter_map(|(case, own)| Some((case, own.with?))) {
+                let starts = episode::starts(call, with, &batch)?.into_iter().enumerate();
+                for (prompt, start) in starts.filter(|(prompt, _)| batch.cases[*prompt] == case) {
+                    batch.starts[prompt] = Some(start);
+                }
+            }
 
             let prompt_tokens =
                 call.tokenize(&batch.prompts, batch.assignment.parts(rank).map(|(prompt, _)| prompt), frame)?;
             let checksums =
                 Vec::from_iter(prompt_tokens.iter().map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))));
+            let start_checksum = |prompt: usize| batch.starts[prompt].as_ref().map_or(0, EpisodeStart::checksum);
+            let start_checksums = Vec::from_iter(
+                batch.assignment.parts(rank).map(|(prompt, _)| (stale.oldest > 0).then(|| start_checksum(prompt))),
+            );
             let group = frame.group_size(call.setup.graph, call.rollout)?;
             let beginnings = Beginnings::new(call, &batch)?;
             for (local_index, index) in batch.assignment.responses(rank).enumerate() {
@@ -141,14 +156,14 @@ impl<'a> SamplingRound<'a> {
                 // A checksum of the prompt and the prefix tells whether a stored response had the same beginning.
                 let is_plain = fresh.tokens.is_empty() && !fresh.has_ended;
                 fresh.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&fresh.tokens) });
+                fresh.start = start_checksums[part];
+                fresh.begun_in = begun_in;
 
                 fresh.top_logprobs = call.node.kind.top_logprobs();
                 fresh.likeliest = vec![ABSENT; fresh.top_logprobs * fresh.tokens.len()];
 
                 let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
-                // A resumed run may have other prompts, if its data or its rewards have changed.
-                let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == fresh.prompt);
-                let begun = begun.filter(|state| state.top_logprobs == fresh.top_logprobs);
+                let begun = begun.filter(|state| state.continues(&fresh));
                 let unscored = if begun.is_some() { 0 } else { fresh.given };
                 let state = begun.cloned().unwrap_or_else(|| Rc::new(fresh));
 
@@ -178,7 +193,6 @@ impl<'a> SamplingRound<'a> {
         // The sampler takes one group size: the greatest common divisor over the batches.
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
-        let cases = call.cases()?;
         Ok(SamplingRound {
             id,
             call,
@@ -242,17 +256,9 @@ impl<'a> SamplingRound<'a> {
         })
     }
 
-    /// The start of each group's episodes; `None` for a group of single turns. Collective over the section.
-    pub fn episode_starts(&self) -> Result<Vec<Option<EpisodeStart>>> {
-        let mut starts = HashMap::new();
-        for (case, with) in self.in_pass.iter().filter_map(|case| Some((*case, self.cases[*case].with?))) {
-            for (batch_index, batch) in self.batches.iter().enumerate() {
-                let of_prompts = episode::starts(self.call, with, batch)?.into_iter().enumerate();
-                let own = of_prompts.filter(|(prompt, _)| batch.cases[*prompt] == case);
-                starts.extend(own.map(|(prompt, start)| ((batch_index, prompt), start)));
-            }
-        }
-        Ok(self.per_group(|response| starts.get(&(response.batch, response.prompt_index)).cloned()))
+    /// The start of each group's episodes; `None` for a group of single turns.
+    pub fn episode_starts(&self) -> Vec<Option<EpisodeStart>> {
+        self.per_group(|response| self.batches[response.batch].starts[response.prompt_index].clone())
     }
 
     /// Appends the sampler's tokens to the responses.
@@ -310,8 +316,9 @@ impl<'a> SamplingRound<'a> {
                 let episode =
                     Episode { retried: lost.retried.clone(), restarted_in: Some(iteration), ..Episode::default() };
                 let episode = Some((episode, Default::default()));
-                let OpenResponse { prompt, top_logprobs, .. } = *response.state;
-                response.state = Rc::new(OpenResponse { prompt, top_logprobs, episode, ..OpenResponse::default() });
+                let OpenResponse { prompt, start, top_logprobs, .. } = *response.state;
+                response.state =
+                    Rc::new(OpenResponse { prompt, start, top_logprobs, episode, ..OpenResponse::default() });
                 response.start = 0;
                 response.is_sampled = false;
             }
@@ -444,6 +451,7 @@ impl<'a> SamplingRound<'a> {
                 Response {
                     text: sampled.text.clone(),
                     given: state.given,
+                    begun_in: state.begun_in,
                     likeliest: state.likeliest.clone(),
                     routing: state.routing.clone(),
                     ..response
@@ -528,7 +536,7 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
         // A prefix is scored when its batch begins.
         let slice = if position < response.given { 0 } else { slice };
         let sampled_in = queued.map_or(frame.iteration, |(batch, _)| batch.reached[stale.lookahead() - slice]);
-        let sampled_in = sampled_in.max(episode.and_then(|episode| episode.restarted_in).unwrap_or(0));
+        let sampled_in = sampled_in.max(episode.and_then(|episode| episode.restarted_in).unwrap_or(response.begun_in));
         let current_version = frame.iteration.saturating_sub(1);
         let sampling_version = sampled_in.saturating_sub(1 + stale.lag());
         (current_version - sampling_version) as u32

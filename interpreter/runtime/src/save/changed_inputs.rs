@@ -138,10 +138,13 @@ impl Saver<'_> {
             None if self.setup.epochs.contains_key(&data) => {
                 "an earlier version saved only their positions, so this epoch may repeat some and miss others".into()
             }
-            None if !self.has_other_held_out_rows() && !self.setup.tables[data.0 as usize].has_images() => {
-                "the evaluations read the same rows as before".into()
+            None if self.has_other_held_out_rows() => {
+                "held-out rows have changed, and a gain counts only the unchanged ones".into()
             }
-            None => "held-out rows have changed, and a gain counts only the unchanged ones".into(),
+            None if self.setup.tables[data.0 as usize].has_images() => {
+                "the evaluations read the same rows, and a gain leaves out any prompt whose image was replaced".into()
+            }
+            None => "the evaluations read the same rows as before".into(),
         }
     }
 }

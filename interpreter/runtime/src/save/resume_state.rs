@@ -13,7 +13,7 @@ use std::path::Path;
 use rlhf_base::save_index::SaveIndex;
 use rlhf_data::{Split, Table};
 use rlhf_formats::versions;
-use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, RewardColumns, Scope, StateId};
+use rlhf_graph::{DataId, Graph, ModelId, NodeId, RewardColumns, StateId};
 use rlhf_plan::inheritance::{Inheritance, RowReading};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
@@ -356,14 +356,7 @@ impl Saver<'_> {
         let stored = StoredState::open(dir, &self.resumed.shards)?;
         let mut responses = vec![];
         for node in graph.dag.order().filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0) {
-            // Unlike a prompt, the arguments of a stored episode cannot be compared with its new row.
-            let has_episodes = matches!(graph.dag.node(node).kind, NodeKind::Generate { with: Some(_), .. });
-            let has_other_cells = |data: DataId| {
-                changed_data.contains(&data)
-                    && (!self.setup.has_same_rows(data) || self.setup.tables[data.0 as usize].has_images())
-            };
-            let is_outdated = has_episodes && graph.loads(Scope::Step).any(|(data, ..)| has_other_cells(data));
-            if copies.part(copies.id(node)?).is_some() && !is_outdated && !self.resumed.resamples {
+            if copies.part(copies.id(node)?).is_some() && !self.resumed.resamples {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }

@@ -99,7 +99,7 @@ impl Environments {
             return Ok(None);
         }
 
-        let starts = rounds.iter().map(|round| round.episode_starts()).collect::<Result<Vec<_>>>()?.concat();
+        let starts = Vec::from_iter(rounds.iter().flat_map(|round| round.episode_starts()));
         let all = Vec::from_iter(
             rounds.iter().flat_map(|round| round.responses.iter().map(|response| (round.call, response))),
         );

@@ -19,6 +19,7 @@ use rlhf_graph::diag::Code;
 use rlhf_graph::{ModelId, RewardId, Thoughts};
 use rlhf_image::store;
 use rlhf_image::tokens::{images, is_image, text_ids};
+use rlhf_kernels::philox;
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, ThoughtMarks, Tokenizer, Tools};
 use rlhf_workers::episodes::{ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
@@ -49,6 +50,13 @@ pub struct EpisodeStart {
     pub first_id: usize,
     /// The number of turns after which this call pauses an episode.
     pub pause_after: usize,
+}
+
+impl EpisodeStart {
+    /// A checksum of what determines an episode beside its prompt. Resume states store it, so it must never change.
+    pub fn checksum(&self) -> u64 {
+        philox::hash(&format!("{} {} {}", self.env_name, self.seed, self.arguments))
+    }
 }
 
 /// The state of an episode between two calls, beside its record.
