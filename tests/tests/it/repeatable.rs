@@ -110,6 +110,27 @@ fn call_inputs_keep_their_values_with_the_rounds_and_stale_options() {
 }
 
 #[test]
+fn queued_batches_keep_their_states_after_an_unread_edit() {
+    let scene = Scene::new();
+    let step = r#"state visits: int[sums] = 0
+step over sums[B: 2], iterations: 5 {
+  roll = generate(policy, question + text(visits), stale: 2..2)[G: 2, T: ..4]
+  train policy { minimize -mean(logp(policy, roll)) }
+  next visits = visits + 1
+}"#;
+    scene.write("p.rlhf", &[HEAD, step].concat());
+
+    let rows = |rest: &str| [1, 2].map(|n| format!("{{\"question\": \"{n}\", \"answer\": \"{n}\"{rest}}}\n")).concat();
+    scene.write("sums.jsonl", &rows(""));
+    scene.train(&["p.rlhf", "--out", "whole"]);
+    scene.train(&["p.rlhf", "--out", "parts", "--iterations", "2"]);
+
+    scene.write("sums.jsonl", &rows(r#", "remark": 1"#));
+    scene.train(&["--resume", "parts"]);
+    assert_eq!(scene.lines("parts/samples.jsonl"), scene.lines("whole/samples.jsonl"));
+}
+
+#[test]
 fn queued_batches_are_redrawn_after_the_data_change() {
     let scene = Scene::new();
     let step = r#"step over sums[B: 2] where number(answer) % 2 == 0, iterations: 5 {

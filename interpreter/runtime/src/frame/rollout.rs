@@ -55,8 +55,9 @@ pub struct ResponseInfo {
     /// The number of tokens from the environment. Each reply outside thread 0 counts one more, for the marker that
     /// names its thread in the packed form.
     pub env_tokens: usize,
-    /// See [`Response::given`] and [`Response::begun_in`].
+    /// See [`Response::given`].
     pub given: usize,
+    /// See [`Response::begun_in`].
     pub begun_in: usize,
     /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
     pub episode_words: usize,

@@ -63,12 +63,12 @@ impl ResponseInfo {
     /// Reads the output of [`ResponseInfo::pack`].
     pub fn unpack(words: &Tensor) -> Result<Vec<ResponseInfo>> {
         let pair = |word: i64| ((word as u64 >> 32) as usize, word as u32 as usize);
-        let info = |&[hash, prompt, lengths, episode, reward, routing, images, candidates]: &[i64; Self::WORDS]| {
+        let info = |&[hash, prompt, lengths, episode, reward, routing, images, sampling]: &[i64; Self::WORDS]| {
             let [(slot, prompt_tokens), (tokens, env_tokens), (episode_words, flags)] =
                 [prompt, lengths, episode].map(pair);
             let (given, routing_words) = pair(routing);
             let (prompt_image_words, image_words) = pair(images);
-            let (begun_in, candidates) = pair(candidates);
+            let (begun_in, candidates) = pair(sampling);
             ResponseInfo {
                 id: 0,
                 slot: Slot(slot as u32),

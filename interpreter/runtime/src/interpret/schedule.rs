@@ -87,7 +87,8 @@ impl<'a> Schedule<'a> {
             position.progress.left_out.remove(&self.setup.graph.data[data.0 as usize].name);
         }
         self.position = position.clone();
-        for load in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| changed.contains(data)) {
+        let has_other_rows = |data: &DataId| changed.contains(data) && !self.setup.has_same_rows(*data);
+        for load in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| has_other_rows(data)) {
             self.redraw_queue(load, &mut position)?;
         }
         self.position = position;

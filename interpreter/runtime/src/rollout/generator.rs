@@ -78,12 +78,16 @@ impl<'a> Generator<'a> {
         let setup = self.setup;
         // An image file may be replaced without a change of its row.
         let may_differ = |data: DataId| !setup.has_same_rows(data) || setup.tables[data.0 as usize].has_images();
-        let edited = setup.graph.loads(Scope::Step).any(|(data, ..)| changed.contains(&data) && may_differ(data));
+        let is_edited = setup.graph.loads(Scope::Step).any(|(data, ..)| changed.contains(&data) && may_differ(data));
 
         for (id, responses) in stored {
             let first = self.setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
             let template = OpenBatch { is_saved_here: self.setup.rank == first, ..OpenBatch::default() };
-            self.open.insert(id, OpenResponses::restore(iteration, &responses, &template, edited)?);
+            let mut open = OpenResponses::restore(iteration, &responses, &template)?;
+            if is_edited {
+                open.drop_unchecked_episodes();
+            }
+            self.open.insert(id, open);
         }
         Ok(())
     }

@@ -29,7 +29,7 @@ pub struct OpenResponse {
     /// The checksum of the prompt and the prefix. Format 3 has none.
     pub prompt: Option<u64>,
     /// The checksum of its episode's start, or 0 without an environment. States before 0.5.0 have none.
-    pub start: Option<u64>,
+    pub start_checksum: Option<u64>,
     /// The iteration in which it began. No token is older.
     #[serde(default)]
     pub begun_in: usize,
@@ -59,7 +59,9 @@ impl OpenResponse {
     /// changed.
     pub fn continues(&self, fresh: &OpenResponse) -> bool {
         let agrees = |stored: Option<u64>, now| stored.is_none() || stored == now;
-        agrees(self.prompt, fresh.prompt) && agrees(self.start, fresh.start) && self.top_logprobs == fresh.top_logprobs
+        agrees(self.prompt, fresh.prompt)
+            && agrees(self.start_checksum, fresh.start_checksum)
+            && self.top_logprobs == fresh.top_logprobs
     }
 }
 
@@ -82,8 +84,7 @@ type IndexEntry<R> = (BatchKey, usize, usize, R);
 
 impl OpenResponses {
     /// Reads the responses of the resume state after `iteration`. `template` has the other fields of their batches.
-    /// If their rows may be `edited`, this leaves out the episodes whose starts cannot be compared.
-    pub fn restore(iteration: usize, stored: &StoredResponses, template: &OpenBatch, edited: bool) -> Result<Self> {
+    pub fn restore(iteration: usize, stored: &StoredResponses, template: &OpenBatch) -> Result<Self> {
         let mut batches = OpenBatches::new();
         let mut add = |entries: Vec<IndexEntry<OpenResponse>>, words: Vec<i64>, routing: Vec<i64>| {
             let mut rest = &words[..];
@@ -93,9 +94,7 @@ impl OpenResponses {
                 let (ids, logp) = token_words::unpack(&mut rest, length.saturating_mul(response.top_logprobs))?;
                 response.likeliest = ids.into_iter().zip(logp).collect();
                 response.routing = token_words::unpack_routing(&mut routing)?;
-                if !(edited && response.episode.is_some() && response.start.is_none()) {
-                    batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
-                }
+                batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
             }
             Ok::<_, Fault>(())
         };
@@ -112,6 +111,13 @@ impl OpenResponses {
             }
         }
         Ok(OpenResponses([(iteration, batches)].into()))
+    }
+
+    /// Drops the episodes whose starts cannot be compared with those of edited rows.
+    pub fn drop_unchecked_episodes(&mut self) {
+        for batch in self.0.values_mut().flat_map(BTreeMap::values_mut) {
+            batch.responses.retain(|_, response| response.episode.is_none() || response.start_checksum.is_some());
+        }
     }
 
     /// The open batches of an iteration, for its sampling rounds to change. Further calls with that iteration return the same ones.

@@ -156,7 +156,7 @@ impl<'a> SamplingRound<'a> {
                 // A checksum of the prompt and the prefix tells whether a stored response had the same beginning.
                 let is_plain = fresh.tokens.is_empty() && !fresh.has_ended;
                 fresh.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&fresh.tokens) });
-                fresh.start = start_checksums[part];
+                fresh.start_checksum = start_checksums[part];
                 fresh.begun_in = begun_in;
 
                 fresh.top_logprobs = call.node.kind.top_logprobs();
@@ -316,9 +316,9 @@ impl<'a> SamplingRound<'a> {
                 let episode =
                     Episode { retried: lost.retried.clone(), restarted_in: Some(iteration), ..Episode::default() };
                 let episode = Some((episode, Default::default()));
-                let OpenResponse { prompt, start, top_logprobs, .. } = *response.state;
+                let OpenResponse { prompt, start_checksum, top_logprobs, .. } = *response.state;
                 response.state =
-                    Rc::new(OpenResponse { prompt, start, top_logprobs, episode, ..OpenResponse::default() });
+                    Rc::new(OpenResponse { prompt, start_checksum, top_logprobs, episode, ..OpenResponse::default() });
                 response.start = 0;
                 response.is_sampled = false;
             }

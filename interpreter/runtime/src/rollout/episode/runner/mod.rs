@@ -53,7 +53,7 @@ pub struct EpisodeStart {
 }
 
 impl EpisodeStart {
-    /// A checksum of what determines an episode beside its prompt. Resume states store it, so it must never change.
+    /// A checksum of what determines an episode beside its prompt. It is the same in every build.
     pub fn checksum(&self) -> u64 {
         philox::hash(&format!("{} {} {}", self.env_name, self.seed, self.arguments))
     }
