@@ -273,6 +273,18 @@ class Runs(Scene):
         IMAGES[0].resize((50, 50)).save("0.png")
         self.assertEqual(resume("run"), [50, 1, 0])
 
+    def test_queued_row_is_left_out_if_its_replaced_image_fails_the_filter(self):
+        write_rows({"question": "?" * (at + 1), "images": [f"{at}.png"]} for at in range(4))
+        write_program(prompt=PROMPT + ", stale: 2..2")
+        edit_program("[B: 4]", f"[B: 4] where tokens({PROMPT}) <= 50")
+        edit_program("log reward", "log longest: max(chars(question)), reward")
+        self.assertEqual(train("--iterations=1")[-1]["longest"], 4)
+
+        IMAGES[3].resize((50, 50)).save("3.png")
+        done = command("run", "--resume", "run")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(steps("run")[-1]["longest"], 3)
+
     def test_chat_matches_the_run_and_uses_the_adapters_image_processor(self):
         def chat(*parts, role="user", model="./model"):
             lines = "".join(json.dumps([user(part)[0] | {"role": role}]) + "\n" for part in parts)

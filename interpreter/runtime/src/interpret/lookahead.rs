@@ -7,9 +7,11 @@
 use std::collections::BTreeSet;
 
 use rlhf_graph::diag::Code;
-use rlhf_graph::{AxisId, ExprRef, Op, StateId};
+use rlhf_graph::{AxisId, ExprRef, Op, Scope, StateId};
 use tch::Tensor;
 
+use super::row_filter::FixedConditions;
+use super::row_screen::RowScreen;
 use super::schedule::{Load, Schedule};
 use crate::expr;
 use crate::fault::Result;
@@ -85,6 +87,21 @@ impl Schedule<'_> {
         }
         queue.pop_front();
         Ok(Some(batches))
+    }
+
+    /// Whether a queued row would now be left out. A replaced image file can cause that without a change of its row.
+    pub(super) fn has_queued_unusable_row(&self, (data, axis, filter): Load) -> Result<bool> {
+        let setup = self.setup;
+        let queue = self.position().queues.get(&setup.graph.data[data.0 as usize].name);
+        let rows = Vec::from_iter(queue.into_iter().flatten().flat_map(|batch| batch.rows.iter().copied()));
+
+        if let Some(filter) = filter
+            && FixedConditions::of(setup, data, axis, filter).rows_meeting_all(rows.clone())? != rows
+        {
+            return Ok(true);
+        }
+        let Some(screen) = RowScreen::of(setup, Scope::Step, data, axis) else { return Ok(false) };
+        Ok(screen.verdicts(&rows, None)?.iter().any(Option::is_some))
     }
 
     /// Redraws the queued batches of a dataset that has changed, since their row numbers are no longer valid.

@@ -87,9 +87,10 @@ impl<'a> Schedule<'a> {
             position.progress.left_out.remove(&self.setup.graph.data[data.0 as usize].name);
         }
         self.position = position.clone();
-        let has_other_rows = |data: &DataId| changed.contains(data) && !self.setup.has_same_rows(*data);
-        for load in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| has_other_rows(data)) {
-            self.redraw_queue(load, &mut position)?;
+        for load @ (data, ..) in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| changed.contains(data)) {
+            if !self.setup.has_same_rows(data) || self.has_queued_unusable_row(load)? {
+                self.redraw_queue(load, &mut position)?;
+            }
         }
         self.position = position;
         Ok(())
