@@ -147,7 +147,8 @@ impl<'a> Rank<'a> {
                 copies.load_models(Some(restore), comm.messages())?;
                 schedule.resume(state.position, &state.changed_data)?;
                 schedule.end_if_exhausted(saver.resumed().iteration, schedule.position());
-                generator.resume(saver.resumed().iteration, state.responses, &state.changed_data)?;
+                let has_late_weights = |model| saver.has_late_weights(model);
+                generator.resume(saver.resumed().iteration, state.responses, &state.changed_data, has_late_weights)?;
             }
         }
         saver.plan_exports(&copies)?;

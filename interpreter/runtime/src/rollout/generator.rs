@@ -43,6 +43,8 @@ pub(crate) struct Generator<'a> {
     padding_ids: HashMap<ModelId, Vec<u32>>,
     /// The responses of the calls with `stale`.
     open: BTreeMap<NodeId, OpenResponses>,
+    /// For each call whose late copy has resumed with the current weights: the iteration in which it does not lag.
+    unlagged_in: BTreeMap<NodeId, usize>,
     /// The rollouts of calls that were sampled together with an earlier call, and have not run yet.
     sampled_early: BTreeMap<NodeId, Rollout>,
     /// For each call of such a joint round, the seconds to add to its own time. They are negative for the call that sampled.
@@ -63,6 +65,7 @@ impl<'a> Generator<'a> {
             kv_caches,
             padding_ids: HashMap::new(),
             open: BTreeMap::new(),
+            unlagged_in: BTreeMap::new(),
             sampled_early: BTreeMap::new(),
             shifted_seconds: BTreeMap::new(),
         }
@@ -74,8 +77,19 @@ impl<'a> Generator<'a> {
         iteration: usize,
         stored: Vec<(NodeId, StoredResponses)>,
         changed: &[DataId],
+        has_late_weights: impl Fn(ModelId) -> bool,
     ) -> Result<()> {
         let setup = self.setup;
+        for id in setup.graph.dag.order() {
+            let node = setup.graph.dag.node(id);
+            if let NodeKind::Generate { model, .. } = node.kind
+                && setup.graph.staleness(node).lag() > 0
+                && !has_late_weights(model)
+            {
+                self.unlagged_in.insert(id, iteration + 1);
+            }
+        }
+
         // An image file may be replaced without a change of its row.
         let may_differ = |data: DataId| !setup.has_same_rows(data) || setup.tables[data.0 as usize].has_images();
         let is_edited = setup.graph.loads(Scope::Step).any(|(data, ..)| changed.contains(&data) && may_differ(data));
@@ -163,7 +177,7 @@ impl<'a> Generator<'a> {
                 for round in &mut rounds {
                     round.extend(sampled.take_first(round.responses.len()));
                     if round.cases_in_pass().any(|case| case.with.is_some()) {
-                        is_repeated |= round.awaits_other_model(mesh)? || round.restart_lost(frame.iteration, mesh)?;
+                        is_repeated |= round.awaits_other_model(mesh)? || round.restart_lost(mesh)?;
                     }
                 }
                 if !is_repeated {
@@ -200,9 +214,11 @@ impl<'a> Generator<'a> {
 
     /// Tokenizes this replica's prompts, and takes up the responses that earlier rounds have begun.
     fn prepare<'f>(&mut self, id: NodeId, call: RolloutCall<'f>, frame: &'f Frame) -> Result<SamplingRound<'f>> {
+        // A call that does not lag has the weights that it would have in the next iteration.
+        let iteration = frame.iteration + usize::from(self.unlagged_in.get(&id) == Some(&frame.iteration));
         match self.open_batches(id, call, frame.iteration) {
-            Some(open) => SamplingRound::new(call, id, frame, open),
-            None => SamplingRound::new(call, id, frame, &OpenBatches::new()),
+            Some(open) => SamplingRound::new(call, id, frame, iteration, open),
+            None => SamplingRound::new(call, id, frame, iteration, &OpenBatches::new()),
         }
     }
 

@@ -30,7 +30,7 @@ pub struct OpenResponse {
     pub prompt: Option<u64>,
     /// The checksum of its episode's start, or 0 without an environment. States before 0.5.0 have none.
     pub start_checksum: Option<u64>,
-    /// The iteration in which it began. No token is older.
+    /// See [`crate::frame::Response::begun_in`].
     #[serde(default)]
     pub begun_in: usize,
     #[serde(skip)]

@@ -49,6 +49,8 @@ pub struct SamplingRound<'a> {
     pub group: usize,
     /// The times that lost episodes have started again.
     pub restarts: u32,
+    /// The [`Response::begun_in`] of the responses that it begins.
+    begun_in: usize,
     cases: Vec<SamplingCase<'a>>,
     /// The indices of the cases that the current pass samples.
     in_pass: Vec<usize>,
@@ -106,7 +108,13 @@ pub struct RoundResponse {
 
 impl<'a> SamplingRound<'a> {
     /// The round of a call in a frame, given the batches that earlier rounds have begun. Collective over the section.
-    pub fn new(call: RolloutCall<'a>, id: NodeId, frame: &'a Frame, open: &OpenBatches) -> Result<Self> {
+    pub fn new(
+        call: RolloutCall<'a>,
+        id: NodeId,
+        frame: &'a Frame,
+        begun_in: usize,
+        open: &OpenBatches,
+    ) -> Result<Self> {
         let rank = call.setup.rank;
         let stale = call.staleness();
         let mesh = call.setup.job.placement.mesh(id).copied().unwrap_or_default();
@@ -116,7 +124,6 @@ impl<'a> SamplingRound<'a> {
         };
 
         let cases = call.cases()?;
-        let begun_in = frame.iteration;
         let mut batches = vec![];
         let mut responses = vec![];
         for (batch_index, (key, frame)) in frames.into_iter().enumerate() {
@@ -127,27 +134,21 @@ impl<'a> SamplingRound<'a> {
                 frame,
                 keys: sample_keys(&call.rows(frame)?),
                 cases: call.cases_of_prompts(frame)?,
-                starts: vec![None; prompts.len()],
+                starts: vec![],
                 assignment: Assignment::new(call, mesh, &prompts, frame)?,
                 prompts,
                 token_end: stale.slice_end(slice, call.max_tokens),
                 turn_end: stale.slice_end(slice, call.max_turns()),
             };
-            for (case, with) in cases.iter().enumerate().filter_map(|(case, own)| Some((case, own.with?))) {
-                let starts = episode::starts(call, with, &batch)?.into_iter().enumerate();
-                for (prompt, start) in starts.filter(|(prompt, _)| batch.cases[*prompt] == case) {
-                    batch.starts[prompt] = Some(start);
-                }
-            }
+            batch.starts = starts_of_prompts(call, &cases, &batch)?;
 
             let prompt_tokens =
                 call.tokenize(&batch.prompts, batch.assignment.parts(rank).map(|(prompt, _)| prompt), frame)?;
-            let checksums =
-                Vec::from_iter(prompt_tokens.iter().map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))));
-            let start_checksum = |prompt: usize| batch.starts[prompt].as_ref().map_or(0, EpisodeStart::checksum);
-            let start_checksums = Vec::from_iter(
-                batch.assignment.parts(rank).map(|(prompt, _)| (stale.oldest > 0).then(|| start_checksum(prompt))),
-            );
+            let checksums = batch.assignment.parts(rank).zip(&prompt_tokens).map(|((prompt, _), tokens)| {
+                let start = batch.starts[prompt].as_ref();
+                (stale.oldest > 0).then(|| (checksum(tokens), start.map_or(0, EpisodeStart::checksum)))
+            });
+            let checksums = Vec::from_iter(checksums);
             let group = frame.group_size(call.setup.graph, call.rollout)?;
             let beginnings = Beginnings::new(call, &batch)?;
             for (local_index, index) in batch.assignment.responses(rank).enumerate() {
@@ -155,8 +156,10 @@ impl<'a> SamplingRound<'a> {
                 let mut fresh = beginnings.response(index, &prompt_tokens[part])?;
                 // A checksum of the prompt and the prefix tells whether a stored response had the same beginning.
                 let is_plain = fresh.tokens.is_empty() && !fresh.has_ended;
-                fresh.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&fresh.tokens) });
-                fresh.start_checksum = start_checksums[part];
+                if let Some((prompt, start)) = checksums[part] {
+                    fresh.prompt = Some(if is_plain { prompt } else { prompt ^ checksum(&fresh.tokens) });
+                    fresh.start_checksum = Some(start);
+                }
                 fresh.begun_in = begun_in;
 
                 fresh.top_logprobs = call.node.kind.top_logprobs();
@@ -201,6 +204,7 @@ impl<'a> SamplingRound<'a> {
             responses,
             group,
             restarts: 0,
+            begun_in,
             cases,
             in_pass: vec![],
         })
@@ -308,13 +312,12 @@ impl<'a> SamplingRound<'a> {
         Ok(!self.call.node.kind.other_models().is_empty() && self.has_unsampled(mesh)?)
     }
 
-    /// Empties the responses whose episodes were lost, for sampling in `iteration`. Returns whether any replica has one.
-    /// Collective over the call's `mesh`.
-    pub fn restart_lost(&mut self, iteration: usize, mesh: &dyn Group) -> Result<bool> {
+    /// Empties the responses whose episodes were lost. Returns whether any replica has one. Collective over the call's `mesh`.
+    pub fn restart_lost(&mut self, mesh: &dyn Group) -> Result<bool> {
         for response in &mut self.responses {
             if let Some((lost, _)) = response.state.episode.as_ref().filter(|(_, progress)| progress.is_lost) {
                 let episode =
-                    Episode { retried: lost.retried.clone(), restarted_in: Some(iteration), ..Episode::default() };
+                    Episode { retried: lost.retried.clone(), restarted_in: Some(self.begun_in), ..Episode::default() };
                 let episode = Some((episode, Default::default()));
                 let OpenResponse { prompt, start_checksum, top_logprobs, .. } = *response.state;
                 response.state =
@@ -508,6 +511,22 @@ impl RoundResponse {
             |at: usize| model_of(call, roles.get(episode.env_tokens.partition_point(|reply| reply.before <= at))?);
         (0..self.state.tokens.len()).map(|at| sampler(at).is_some_and(|sampler| sampler != model)).collect()
     }
+}
+
+/// The start of each prompt's episodes, by the environment of its case.
+fn starts_of_prompts(
+    call: RolloutCall,
+    cases: &[SamplingCase],
+    batch: &RoundBatch,
+) -> Result<Vec<Option<EpisodeStart>>> {
+    let mut by_prompt = vec![None; batch.prompts.len()];
+    for (case, with) in cases.iter().enumerate().filter_map(|(case, own)| Some((case, own.with?))) {
+        let starts = episode::starts(call, with, batch)?.into_iter().enumerate();
+        for (prompt, start) in starts.filter(|(prompt, _)| batch.cases[*prompt] == case) {
+            by_prompt[prompt] = Some(start);
+        }
+    }
+    Ok(by_prompt)
 }
 
 fn model_of(call: RolloutCall, role: &str) -> Option<ModelId> {

@@ -412,8 +412,7 @@ impl Saver<'_> {
         };
 
         let LocalCopy { model, optimizer, average, interim } = local;
-        let has_late_weights =
-            !self.resumed.resamples && self.late_copies(&self.resumed_rollouts()).contains_key(&copy.model);
+        let has_late_weights = self.has_late_weights(copy.model);
         if copy.late {
             if self.resumed.format_version == 1 && has_late_weights && model.adapters().is_some() {
                 let merged = interim.insert(Model::blank(&config, model.dtype(), part)?);
@@ -440,6 +439,13 @@ impl Saver<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the late copies of a model begin with its previous version. Otherwise they begin with the current one.
+    pub fn has_late_weights(&self, model: ModelId) -> bool {
+        self.setup.inherits(&self.setup.graph.model(model).name)
+            && !self.resumed.resamples
+            && self.late_copies(&self.resumed_rollouts()).contains_key(&model)
     }
 
     /// The nodes whose rollouts the resumed state has.

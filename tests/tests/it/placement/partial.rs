@@ -124,6 +124,17 @@ fn diverged_replay_restarts_the_episode_and_resets_its_age() {
 }
 
 #[test]
+fn branch_that_begins_to_lag_samples_its_first_batch_at_age_0() {
+    let scene = scene(&PROGRAM.replace("OPTIONS", "stale: 0"));
+    scene.train(&["p.rlhf", "--out", "parent", "--iterations", "2"]);
+    scene.write("lagging.rlhf", &PROGRAM.replace("OPTIONS", "stale: 2..2"));
+    scene.train(&["lagging.rlhf", "--from", "parent", "--out", "branch"]);
+
+    assert!(curve(&scene, "branch", "age").ends_with(&[0.0, 1.0, 2.0, 2.0]));
+    assert!(curve(&scene, "branch", "newest").iter().all(|gap| *gap < 1e-4));
+}
+
+#[test]
 fn partial_rollouts_in_four_slices_take_a_quarter_of_the_decode_steps() {
     let [whole, sliced] = ["0", "0..3"].map(|stale| {
         let scene = scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}, min_tokens: 24")));
