@@ -18,6 +18,8 @@ from .sweeps import evaluations, outcome, rlhf
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PAIRS = 300
 DPO_SETTINGS = ["", "sft_weight=1", "lora=16 epochs=2", "lora=16 epochs=2 sft_weight=1"]
+# The second limit tells longer responses from wrong ones.
+DPO_LIMITS = (16, 96)
 PPO_SETTINGS = ["", "lr=4e-6"]
 MEASURES = ("greedy", "sampled")
 
@@ -44,9 +46,10 @@ def dpo_table(folder: Path) -> list[str]:
         rows = (ROOT / "algorithms/data" / name).read_text().splitlines(keepends=True)
         wrong_sums = [row for row in rows if "=" in json.loads(row)["rejected"]]
         (folder / name).write_text("".join(wrong_sums[:PAIRS]))
-    before = judge(folder, BASE, "base", seed=0)
+    before = {limit: judge(folder, BASE, f"base-{limit}", seed=0, limit=limit) for limit in DPO_LIMITS}
 
-    lines = ["| settings | `held_accuracy` | `held_chosen_logp` | greedy | gain | sampled | gain |", "|---" * 7 + "|"]
+    header = "| settings | `held_accuracy` | `held_chosen_logp` | tokens | greedy | gain | sampled | gain |"
+    lines = [header, "|---" * 8 + "|"]
     for settings in DPO_SETTINGS:
         name = run_name("dpo", settings)
         params = ["pairs=pairs.jsonl", "held=pairs.held.jsonl", *settings.split()]
@@ -54,8 +57,9 @@ def dpo_table(folder: Path) -> list[str]:
 
         first, *_, last = evaluations(folder / name)
         logged = [f"{first[metric]:.2f} → {last[metric]:.2f}" for metric in ("held_accuracy", "held_chosen_logp")]
-        after = judge(folder, name, name, seed=0)
-        lines.append(table_row(label(settings), *logged, *changes([before], [after])))
+        for limit in DPO_LIMITS:
+            after = judge(folder, name, f"{name}-{limit}", seed=0, limit=limit)
+            lines.append(table_row(label(settings), *logged, str(limit), *changes([before[limit]], [after])))
     return lines
 
 
@@ -88,13 +92,13 @@ def run(folder: Path, out: str, program: str | Path, *arguments: str) -> None:
         rlhf("run", program, *arguments, "--dtype=f32", "--continue", "--out", out, cwd=folder)
 
 
-def judge(folder: Path, policy: str, name: str, seed: int) -> Accuracies:
+def judge(folder: Path, policy: str, name: str, seed: int, limit: int = 16) -> Accuracies:
     """Evaluates a policy. The result is kept, so that its weights may be deleted."""
     out = f"judged/{name}"
     file = folder / out / "eval-rows/0.jsonl"
     if not file.exists():
         program = ROOT / "bench/learning/true_accuracy.rlhf"
-        run(folder, out, program, f"base={policy}", f"--seed={seed}", "--iterations=0")
+        run(folder, out, program, f"base={policy}", f"limit={limit}", f"--seed={seed}", "--iterations=0")
 
     rows = sorted(map(json.loads, file.read_text().splitlines()), key=lambda row: int(row["row"]))
     return {measure: [row["metrics"][measure] for row in rows] for measure in MEASURES}
