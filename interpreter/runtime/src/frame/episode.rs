@@ -56,7 +56,7 @@ pub struct Episode {
     /// The causes for which it was replayed or started again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retried: BTreeSet<Cause>,
-    /// The iteration with whose sampling weights it was last started again. No token is older.
+    /// When it was last started again, counted as [`super::Response::begun_in`] is. No token is older.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted_in: Option<usize>,
     /// The roles of an agent whose turns are left out of the rollout.

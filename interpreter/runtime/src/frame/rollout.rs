@@ -85,7 +85,8 @@ pub struct Response {
     pub tokens: Vec<u32>,
     /// The number of leading tokens that come from `prefix:`.
     pub given: usize,
-    /// The iteration with whose sampling weights it began. After resuming, that may be later than for the rest of its batch.
+    /// The iteration in which its sampling began, plus 1 if a late copy had the current weights then. After an edit of its
+    /// row, that is later than for the rest of its batch.
     pub begun_in: usize,
     /// Context between its tokens: an environment's replies, or what the assistant has not written in the data.
     pub env_tokens: Vec<EnvTokens>,

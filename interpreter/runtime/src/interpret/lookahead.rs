@@ -92,6 +92,9 @@ impl Schedule<'_> {
     /// Whether a queued row would now be left out. A replaced image file can cause that without a change of its row.
     pub(super) fn has_queued_unusable_row(&self, (data, axis, filter): Load) -> Result<bool> {
         let setup = self.setup;
+        if !setup.tables[data.0 as usize].has_images() {
+            return Ok(false);
+        }
         let queue = self.position().queues.get(&setup.graph.data[data.0 as usize].name);
         let rows = Vec::from_iter(queue.into_iter().flatten().flat_map(|batch| batch.rows.iter().copied()));
 

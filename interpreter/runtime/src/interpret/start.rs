@@ -147,8 +147,8 @@ impl<'a> Rank<'a> {
                 copies.load_models(Some(restore), comm.messages())?;
                 schedule.resume(state.position, &state.changed_data)?;
                 schedule.end_if_exhausted(saver.resumed().iteration, schedule.position());
-                let has_late_weights = |model| saver.has_late_weights(model);
-                generator.resume(saver.resumed().iteration, state.responses, &state.changed_data, has_late_weights)?;
+                generator.record_missing_lag(saver.resumed().iteration + 1, |model| saver.has_late_weights(model));
+                generator.resume(saver.resumed().iteration, state.responses, &state.changed_data)?;
             }
         }
         saver.plan_exports(&copies)?;

@@ -77,19 +77,8 @@ impl<'a> Generator<'a> {
         iteration: usize,
         stored: Vec<(NodeId, StoredResponses)>,
         changed: &[DataId],
-        has_late_weights: impl Fn(ModelId) -> bool,
     ) -> Result<()> {
         let setup = self.setup;
-        for id in setup.graph.dag.order() {
-            let node = setup.graph.dag.node(id);
-            if let NodeKind::Generate { model, .. } = node.kind
-                && setup.graph.staleness(node).lag() > 0
-                && !has_late_weights(model)
-            {
-                self.unlagged_in.insert(id, iteration + 1);
-            }
-        }
-
         // An image file may be replaced without a change of its row.
         let may_differ = |data: DataId| !setup.has_same_rows(data) || setup.tables[data.0 as usize].has_images();
         let is_edited = setup.graph.loads(Scope::Step).any(|(data, ..)| changed.contains(&data) && may_differ(data));
@@ -104,6 +93,20 @@ impl<'a> Generator<'a> {
             self.open.insert(id, open);
         }
         Ok(())
+    }
+
+    /// Records which lagging calls sample `iteration` with the current weights, because the resume state had no late ones.
+    pub fn record_missing_lag(&mut self, iteration: usize, has_late_weights: impl Fn(ModelId) -> bool) {
+        let graph = self.setup.graph;
+        for id in graph.dag.order() {
+            let node = graph.dag.node(id);
+            if let NodeKind::Generate { model, .. } = node.kind
+                && graph.staleness(node).lag() > 0
+                && !has_late_weights(model)
+            {
+                self.unlagged_in.insert(id, iteration);
+            }
+        }
     }
 
     /// This rank's part of the open responses, for a save after `iteration`.
@@ -214,11 +217,11 @@ impl<'a> Generator<'a> {
 
     /// Tokenizes this replica's prompts, and takes up the responses that earlier rounds have begun.
     fn prepare<'f>(&mut self, id: NodeId, call: RolloutCall<'f>, frame: &'f Frame) -> Result<SamplingRound<'f>> {
-        // A call that does not lag has the weights that it would have in the next iteration.
-        let iteration = frame.iteration + usize::from(self.unlagged_in.get(&id) == Some(&frame.iteration));
+        // A late copy that has resumed with the current weights already has those of the next iteration.
+        let begun_in = frame.iteration + usize::from(self.unlagged_in.get(&id) == Some(&frame.iteration));
         match self.open_batches(id, call, frame.iteration) {
-            Some(open) => SamplingRound::new(call, id, frame, iteration, open),
-            None => SamplingRound::new(call, id, frame, iteration, &OpenBatches::new()),
+            Some(open) => SamplingRound::new(call, id, frame, begun_in, open),
+            None => SamplingRound::new(call, id, frame, begun_in, &OpenBatches::new()),
         }
     }
 

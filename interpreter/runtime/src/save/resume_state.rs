@@ -214,7 +214,6 @@ impl ResumeState {
         if inheritance.resamples {
             self.cursors = self.cursors.keys().map(|name| (name.clone(), self.cursor_before_queue(name))).collect();
             self.queues.clear();
-            self.rollouts.clear();
         }
         // A branch may have other limits, so it counts only the rows that it meets itself.
         self.left_out.retain(|name, _| self.inheritance.is_none() && !inheritance.anew.contains(name));
@@ -443,16 +442,17 @@ impl Saver<'_> {
 
     /// Whether the late copies of a model begin with its previous version. Otherwise they begin with the current one.
     pub fn has_late_weights(&self, model: ModelId) -> bool {
-        self.setup.inherits(&self.setup.graph.model(model).name)
-            && !self.resumed.resamples
+        let name = &self.setup.graph.model(model).name;
+        self.setup.inherits(name)
+            && !self.resumed.exported_models.contains(name)
             && self.late_copies(&self.resumed_rollouts()).contains_key(&model)
     }
 
-    /// The nodes whose rollouts the resumed state has.
+    /// The nodes that take no late weights from the resumed state, because it has their rollouts or they sample anew.
     pub fn resumed_rollouts(&self) -> Vec<u32> {
         let name = |node: &u32| &self.setup.graph.dag.node(NodeId(*node)).name;
         let nodes = self.setup.stale_calls().into_iter().map(|(node, _)| node);
-        nodes.filter(|node| self.resumed.rollouts.contains(name(node))).collect()
+        nodes.filter(|node| self.resumed.resamples || self.resumed.rollouts.contains(name(node))).collect()
     }
 
     fn missing_state(&self, name: &str) -> Fault {

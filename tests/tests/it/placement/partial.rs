@@ -135,6 +135,17 @@ fn branch_that_begins_to_lag_samples_its_first_batch_at_age_0() {
 }
 
 #[test]
+fn extended_run_samples_its_first_batch_at_age_0() {
+    let program = PROGRAM.replace("OPTIONS", "stale: 1").replace("iterations: 6", "iterations: steps");
+    let scene = scene(&format!("param steps: int = 2\n{program}"));
+    scene.train(&["p.rlhf", "--out", "run"]);
+    scene.train(&["--resume", "run", "steps=4"]);
+
+    assert_eq!(curve(&scene, "run", "age"), [0.0, 1.0, 0.0, 1.0]);
+    assert!(curve(&scene, "run", "newest").iter().all(|gap| *gap < 1e-4));
+}
+
+#[test]
 fn partial_rollouts_in_four_slices_take_a_quarter_of_the_decode_steps() {
     let [whole, sliced] = ["0", "0..3"].map(|stale| {
         let scene = scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}, min_tokens: 24")));
