@@ -1,98 +1,72 @@
-"""Times steps of the shipped programs on one GPU, beside rlhf's forecast and beside TRL.
+"""Times steps of the shipped programs on one GPU, beside rlhf's forecast and beside TRL, and lists the time of each kernel.
 
 The models have published shapes and random weights, so nearly every response reaches its limit. rlhf runs at its defaults.
-TRL runs in bf16 without activation checkpointing, and samples with transformers. The first step of each run is dropped.
+TRL runs in bf16 without activation checkpointing, and samples with transformers. The first step of a run is dropped. The last
+one is not timed either, because the kernels are traced in it.
 """
 
 import argparse
-import json
-import sys
-from contextlib import closing
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
-from statistics import median
 
-from bench.common.measuring import (
-    RESULTS_HELP,
-    ROOT,
-    Child,
-    Json,
-    Results,
-    print_table,
-    rlhf_run,
-    scratch,
-    write_rows,
-)
-from bench.dry_card.run import read_forecasts
+from bench.common.measuring import RESULTS_HELP, Json, Results, absolute, scratch
 
-from .jobs import JOBS, LORA_RANK, Job, rows_of, write_model
-
-
-def timed(child: Child) -> Json:
-    with closing(child):
-        events = list(child.events())
-    return {
-        "start": events[0]["at"],
-        "seconds": median(after["at"] - before["at"] for before, after in pairwise(events)),
-        "calls": events[-1]["seconds"],
-        "flops": events[-1].get("flops"),
-        "peak": max(event["gpu_memory"] for event in events),
-    }
-
-
-def rlhf(job: Job, model: Path, rows: Path, steps: int) -> Json:
-    source = {"sft": "demos", "dpo": "pairs"}.get(job.algorithm, "prompts")
-    params: Json = {
-        "base": model,
-        source: rows,
-        "batch": job.batch,
-        "limit": job.tokens,
-        "steps": steps,
-        "held": "none",
-    }
-    if job.algorithm == "grpo":
-        params |= {"group": job.group, "score": f"{ROOT}/bench/everyday/reward.py:checksum"}
-    if job.algorithm == "distill":
-        params |= {"group": job.group, "teacher_at": model.with_name("teacher")}
-        write_model(job, params["teacher_at"])
-    if job.has_lora:
-        params |= {"lora": LORA_RANK}
-    with scratch() as folder:
-        run = timed(rlhf_run(ROOT / f"algorithms/{job.algorithm}.rlhf", params, {"device": "cuda", "out": folder}))
-        forecast = json.loads((folder / "forecast.json").read_text())
-        return run | {"forecast": forecast, "forecast_peak": read_forecasts(folder)[0].in_allocator}
-
-
-def trl(name: str, model: Path, rows: Path, steps: int) -> Json:
-    return timed(Child([sys.executable, "-m", "bench.trl_side.gpu", name, model, rows, steps]))
+from .jobs import JOBS
+from .sides import TRL_OPTIONS, Bench
+from .tables import kernel_tables, step_table, trl_name
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench/run --gpu", description=__doc__)
-    parser.add_argument("jobs", nargs="*", metavar="JOB", help=f"some of {', '.join(JOBS)}; by default all")
-    parser.add_argument("--only", choices=["rlhf"], help="leave out TRL")
-    parser.add_argument("--steps", type=int, default=4, help="steps to run; the first is dropped")
-    parser.add_argument("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
-    options = parser.parse_args()
+    options = parse_arguments()
+    results = Results(options.results)
+    settings = {"steps": options.steps, "device": options.device, "size": options.size}
 
-    results, settings = Results(options.results), {"steps": options.steps}
-    table = [["job", "seconds", "forecast", "peak GB", "forecast", "TRL's seconds", "TRL's GB", "TRL ÷ rlhf"]]
+    measured: dict[str, dict[str, Json]] = {}
     with scratch() as folder:
+        bench = Bench(options.models or folder, options.device, options.size, options.steps)
         for name in options.jobs or JOBS:
-            job = JOBS[name]
-            model = folder / f"{job.shape}-{job.layers}"
-            if not model.exists():
-                write_model(job, model)
-            rows = write_rows(folder / f"{name}.jsonl", rows_of(job, model, options.steps))
+            sides = {} if options.only == "trl" else {"rlhf": partial(bench.rlhf, name)}
+            if JOBS[name].trl_rows and options.only != "rlhf":
+                for variant in options.trl or [["liger"]]:
+                    sides[trl_name(variant)] = partial(bench.trl, name, variant)
+            measured[name] = {side: results.get(f"{name} {side}", settings, run) for side, run in sides.items()}
 
-            ours = results.get(f"{name} rlhf", settings, partial(rlhf, job, model, rows, options.steps))
-            figures = [ours["seconds"], ours["forecast"]["seconds"], ours["peak"] / 1e9, ours["forecast_peak"] / 1e9]
-            if job.trl_rows and not options.only:
-                theirs = results.get(f"{name} TRL", settings, partial(trl, name, model, rows, options.steps))
-                figures += [theirs["seconds"], theirs["peak"] / 1e9, theirs["seconds"] / ours["seconds"]]
-            table.append([name, *(f"{figure:.2f}" for figure in figures), *[""] * (7 - len(figures))])
-    print_table(table)
+    print(step_table(measured), kernel_tables(measured), sep="\n")
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="bench/run --gpu", description=__doc__)
+    add = parser.add_argument
+    add("jobs", nargs="*", metavar="JOB", help=f"some of {', '.join(JOBS)}; by default all")
+    add("--only", choices=["rlhf", "trl"], help="run one side")
+    add(
+        "--trl",
+        action="append",
+        type=trl_variant,
+        metavar="VARIANT",
+        help=f"`plain`, or some of {', '.join(TRL_OPTIONS)} joined by +; repeatable; by default `liger`",
+    )
+    add("--steps", type=int, help="steps of every job, at least 3")
+    add("--device", choices=["cuda", "cpu"], default="cuda")
+    add("--size", choices=["real", "tiny"], default="real", help="tiny jobs only show that they run")
+    add("--models", type=absolute, metavar="DIR", help="folder that keeps the checkpoints for later commands")
+    add("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
+
+    options = parser.parse_args()
+    if unknown := [name for name in options.jobs if name not in JOBS]:
+        parser.error(f"no job is called {', '.join(unknown)}")
+    if options.only == "trl" and (missing := [name for name in options.jobs if not JOBS[name].trl_rows]):
+        parser.error(f"TRL has no job {', '.join(missing)}")
+    if options.steps is not None and options.steps < 3:
+        parser.error("--steps is at least 3, since the first and the last step are not timed")
+    return options
+
+
+def trl_variant(text: str) -> list[str]:
+    names = [] if text == "plain" else text.split("+")
+    if unknown := [name for name in names if name not in TRL_OPTIONS]:
+        raise argparse.ArgumentTypeError(f"TRL has no option {', '.join(unknown)}")
+    return names
 
 
 if __name__ == "__main__":
