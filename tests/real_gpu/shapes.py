@@ -1,6 +1,6 @@
 """Compares a training step on a GPU with transformers, for the published shapes of `bench/dry_card/shapes`.
 
-    shapes.py RLHF [SHAPE…] [--dtype bf16 f32] [--device cuda]
+    shapes.py RLHF [SHAPE…] [--dtype bf16 f32] [--device cuda] [--size real]
 
 Each model keeps its first layers, and gets random weights. Only the tokens are taken from rlhf's run. transformers computes their
 log-probabilities and one update in f32, which is the reference, and in bf16, which shows how much rounding costs.
@@ -8,7 +8,9 @@ log-probabilities and one update in f32, which is the reference, and in bf16, wh
 
 import argparse
 import json
+import math
 import random
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -21,6 +23,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, logging
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT), str(ROOT / "tests/reference")]
 from bench.dry_card.models import SHAPES, keep_layers
+from bench.gpu.jobs import TINY_WIDTHS
 from executable import succeed
 
 # The fewest layers that include each kind of layer.
@@ -35,27 +38,42 @@ LAYERS = {
     "gpt-oss-20b": 2,
     "GLM-4.7-Flash": 2,
 }
-VOCABULARY = 32_768
-# The second is longer than the sliding windows of Gemma.
-PROMPTS = [random.Random(length).sample(range(3, VOCABULARY), length) for length in (37, 1100)]
 # With this rate and epsilon, the update is g / (|g| + 1), which is far above the rounding of the saved weights.
 PROGRAM = """
-data rows = jsonl("rows.jsonl") { question: text }
+data rows = jsonl("rows.jsonl") {{ question: text }}
 model policy = causal("./model", optim: adamw(1, eps: 1, weight_decay: 0, clip: 1e9))
-step over rows[B: 2], iterations: 1 {
-  roll    = generate(policy, question, min_tokens: 150)[G: 4, T: ..200]
+step over rows[B: 2], iterations: 1 {{
+  roll    = generate(policy, question, min_tokens: {min_tokens})[G: 4, T: ..{limit}]
   sampled = roll.logp
   weight  = uniform([B, G]) - 0.5
-  train policy {
+  train policy {{
     lp = logp(policy, roll)
     minimize sum(weight * sum(lp, T), [B, G])
-  }
+  }}
   log sampled: mean(sampled)
-}
+}}
 """
 F32_TOLERANCE = 2e-3
 # rlhf's error in bf16 may be this many times that of transformers.
 BF16_FACTOR = 1.5
+
+
+class Size(NamedTuple):
+    vocabulary: int
+    prompt_tokens: tuple[int, int]
+    response_tokens: int
+    # Sizes that replace those of the shape.
+    widths: dict[str, int]
+
+    def prompts(self) -> list[list[int]]:
+        return [random.Random(length).sample(range(3, self.vocabulary), length) for length in self.prompt_tokens]
+
+
+SIZES = {
+    # The second prompt is longer than the sliding windows of Gemma.
+    "real": Size(32_768, (37, 1100), 200, {}),
+    "tiny": Size(512, (5, 37), 12, TINY_WIDTHS),
+}
 
 
 class Response(NamedTuple):
@@ -71,18 +89,19 @@ class Step(NamedTuple):
     update: dict[str, torch.Tensor]
 
 
-def write_model(shape: str, folder: Path, device: str) -> None:
+def write_model(shape: str, size: Size, folder: Path, device: str) -> None:
     config = json.loads((Path(shape) if shape.endswith(".json") else SHAPES / f"{shape}.json").read_text())
     config = config.get("text_config", config)
     keep_layers(config, LAYERS.get(shape, 2))
     config.pop("quantization_config", None)
-    config |= {"vocab_size": VOCABULARY, "bos_token_id": 1, "eos_token_id": 2, "pad_token_id": None}
+    config |= {key: width for key, width in size.widths.items() if key in config}
+    config |= {"vocab_size": size.vocabulary, "bos_token_id": 1, "eos_token_id": 2, "pad_token_id": None}
     torch.manual_seed(0)
     with torch.device(device):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config), dtype=torch.bfloat16)
     model.save_pretrained(folder)
 
-    tokenizer = Tokenizer(models.WordLevel({words([token]): token for token in range(VOCABULARY)}, words([0])))
+    tokenizer = Tokenizer(models.WordLevel({words([token]): token for token in range(size.vocabulary)}, words([0])))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer.save(str(folder / "tokenizer.json"))
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": words([2])}
@@ -111,16 +130,19 @@ def step_of_transformers(folder: Path, responses: list[Response], dtype: torch.d
 
 def update_error(update: dict[str, torch.Tensor], reference: dict[str, torch.Tensor]) -> float:
     wrong = sum((update[name] - reference[name]).square().sum().item() for name in reference)
-    return (wrong / sum(change.square().sum().item() for change in reference.values())) ** 0.5
+    return math.sqrt(wrong / sum(change.square().sum().item() for change in reference.values()))
 
 
-def compare(rlhf: Path, folder: Path, dtype: str, device: str) -> dict[str, tuple[float, float]]:
-    """Runs one step, and returns each error with its limit."""
+def run_step(rlhf: Path, folder: Path, dtype: str, device: str) -> None:
     flags = [f"--device={device}", f"--dtype={dtype}", f"--out={dtype}", "--inspect=1", "--threads=2"]
-    if device != "cpu":
-        torch.cuda.empty_cache()
+    torch.cuda.empty_cache()
     # The checks before a run would replace a faulty kernel by its fallback.
     succeed(rlhf, "run", "step.rlhf", *flags, cwd=folder, RLHF_DOCTOR="off")
+
+
+def compare(folder: Path, size: Size, dtype: str, device: str) -> dict[str, tuple[float, float]]:
+    """Each error of the step that rlhf has run, with its limit."""
+    prompts = size.prompts()
     record = json.loads((folder / dtype / "inspect-1-policy.json").read_text())
     values = {
         value["name"]: [row for group in value["value"] for row in group]
@@ -128,14 +150,14 @@ def compare(rlhf: Path, folder: Path, dtype: str, device: str) -> dict[str, tupl
         if value["name"] in ("sampled", "lp", "weight")
     }
     responses = [
-        Response(PROMPTS[response["row"]], response["ids"], weight)
+        Response(prompts[response["row"]], response["ids"], weight)
         for response, weight in zip(record["rollouts"][0]["responses"], values["weight"], strict=True)
     ]
 
     exact = step_of_transformers(folder / "model", responses, torch.float32, device)
 
     def logp_error(logps: torch.Tensor) -> float:
-        return (logps - exact.logps).abs().mean().item()
+        return float((logps - exact.logps).abs().mean())
 
     logp_limit = update_limit = F32_TOLERANCE
     if dtype == "bf16":
@@ -164,19 +186,29 @@ def main() -> int:
     parser.add_argument("shapes", nargs="*", default=list(LAYERS), help="names of shapes, or config.json files")
     parser.add_argument("--dtype", nargs="+", choices=["bf16", "f32"], default=["bf16", "f32"])
     parser.add_argument("--device", default="cuda")
+    parser.add_argument("--size", choices=SIZES, default="real", help="tiny models only rehearse this script")
     options = parser.parse_args()
+    size = SIZES[options.size]
+    # transformers cannot use a simulated GPU.
+    torch_device = options.device if torch.cuda.is_available() else "cpu"
 
     logging.disable_progress_bar()
     has_failed = False
     for shape in options.shapes:
         with tempfile.TemporaryDirectory() as scratch:
             folder = Path(scratch)
-            write_model(shape, folder / "model", options.device)
-            (folder / "step.rlhf").write_text(PROGRAM)
-            rows = ({"question": words(prompt)} for prompt in PROMPTS)
+            write_model(shape, size, folder / "model", torch_device)
+            (folder / "step.rlhf").write_text(
+                PROGRAM.format(min_tokens=size.response_tokens * 3 // 4, limit=size.response_tokens)
+            )
+            rows = ({"question": words(prompt)} for prompt in size.prompts())
             (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
             for dtype in options.dtype:
-                errors = compare(options.rlhf.resolve(), folder, dtype, options.device)
+                run_step(options.rlhf.resolve(), folder, dtype, options.device)
+                errors = compare(folder, size, dtype, torch_device)
+                # The saved weights of the largest shapes take over 10 GB.
+                shutil.rmtree(folder / dtype)
+
                 agrees = all(error <= limit for error, limit in errors.values())
                 figures = ", ".join(f"{name} {error:.1e} of {limit:.1e}" for name, (error, limit) in errors.items())
                 print(f"{shape} {dtype} {'agrees' if agrees else 'DIFFERS'}: {figures}", flush=True)

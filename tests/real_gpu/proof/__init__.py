@@ -1,0 +1,1 @@
+"""The command `prove`: its stages, the processes of their checks, and the report."""
