@@ -4,7 +4,6 @@ import argparse
 import json
 import os
 import shutil
-import signal
 import tempfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +15,7 @@ from failure import Cancelled, Failure, Property, Refused
 from features import REAL_GPU, SAVINGS, SEVERAL_GPUS
 from fixed_seeds import FIXED_SEEDS, uncovered
 from plans import moves_weights
-from processes import cancelled
+from processes import cancel_on_signals, cancelled
 from runs import INTERRUPTED_CODE, CaseRuns
 
 MAX_SKIPPED_SHARE = 0.2
@@ -34,8 +33,7 @@ def main() -> int:
         print(f"The fixed seeds do not cover {', '.join(missing)}. fixed_seeds.py prints a list that does.")
         return 1
 
-    for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(ending, lambda *_: cancelled.set())
+    cancel_on_signals()
 
     seeds = options.seeds + (FIXED_SEEDS if options.fixed else [])
     if options.moving_weights:

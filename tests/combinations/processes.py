@@ -6,7 +6,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,6 +42,20 @@ def run_command(
         if time.monotonic() > deadline:
             raise Failure(Property.RUNS, f"`rlhf {' '.join(command[1:])}` {problem}")
 
+    with session(command, log, environment) as process:
+        while process.poll() is None:
+            if interruption and interruption.is_due():
+                interruption.strike(process.pid)
+                interruption = None
+            pause(0.003 if interruption else 0.02, "hangs")
+        while session_members(process.pid):
+            pause(0.05, "leaves a process running")
+    return Completed(process.returncode, log.read_text(errors="replace"))
+
+
+@contextlib.contextmanager
+def session(command: list[str], log: Path, environment: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Starts a command in the folder of `log`. At the end of the block, it is killed with all that it has started."""
     with log.open("w") as output:
         # Ranks and workers have process groups of their own, but stay in this session.
         process = subprocess.Popen(
@@ -55,19 +69,17 @@ def run_command(
         )
 
     try:
-        while process.poll() is None:
-            if interruption and interruption.is_due():
-                interruption.strike(process.pid)
-                interruption = None
-            pause(0.003 if interruption else 0.02, "hangs")
-        while session_members(process.pid):
-            pause(0.05, "leaves a process running")
+        yield process
     finally:
         while members := session_members(process.pid):
             send(signal.SIGKILL, members)
         process.kill()
         process.wait()
-    return Completed(process.returncode, log.read_text(errors="replace"))
+
+
+def cancel_on_signals() -> None:
+    for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(ending, lambda *_: cancelled.set())
 
 
 def session_members(session: int) -> list[int]:

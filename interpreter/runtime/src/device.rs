@@ -32,10 +32,15 @@ pub fn set_threads(threads: usize) -> Result<()> {
 const TOO_FEW_GPUS: &str = "each rank needs its own GPU: list one per rank of this machine in `CUDA_VISIBLE_DEVICES`, or \
     lower `--ranks` to the number of visible GPUs; `--device cpu` runs the same program on the CPU";
 
+/// Variable that lets ranks share a GPU if it is `1`, so that one card can test NCCL. Each rank then needs its own
+/// `NCCL_HOSTID`, since NCCL refuses two ranks on one GPU of a machine.
+const TEST_SHARED_GPU: &str = "RLHF_TEST_SHARED_GPU";
+
 /// Fails if two ranks have the same GPU. It compares UUIDs, since ranks that each see one GPU all call it GPU 0.
 pub fn distinct(uuids: &[String]) -> Result<()> {
     match first_duplicate(uuids) {
         None => Ok(()),
+        Some(_) if env::var(TEST_SHARED_GPU).as_deref() == Ok("1") => Ok(()),
         Some((first, second)) => {
             let visible = describe_visible(tch::Cuda::device_count().max(0) as usize);
             let message = format!("ranks {first} and {second} have the same GPU: {visible}");

@@ -371,3 +371,21 @@ fn nccl_memory_shrinks_passes_and_keeps_results() {
     };
     assert!(passes("3000000000") < passes("0"));
 }
+
+/// Runs a class of the tests of those checks that are meant for a real GPU.
+fn assert_self_test_passes(class: &str) {
+    let scene = Scene::new();
+    crate::references::assert_succeeds(
+        Command::new(rlhf_test_support::variable("RLHF_PYTHON"))
+            .args(["tests/combinations/self_tests.py", class])
+            .env("RLHF_EXECUTABLE", rlhf_test_support::executable("rlhf"))
+            .env("RLHF_CUDA", libraries())
+            .env("RLHF_CACHE", scene.path("cache"))
+            .env("HF_HUB_OFFLINE", "1"),
+    );
+}
+
+#[test]
+fn layouts_report_a_failed_task_and_a_hang_with_their_logs() {
+    assert_self_test_passes("LayoutFailures");
+}
