@@ -77,6 +77,9 @@ class Routes(BaseHTTPRequestHandler):
 
     do_GET = do_POST
 
+    def log_request(self, *_):
+        """Leaves the log to errors."""
+
 
 if __name__ == "__main__":
     torch.set_num_threads(1)

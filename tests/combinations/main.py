@@ -6,7 +6,7 @@ import os
 import shutil
 import tempfile
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ class Result(NamedTuple):
     status: str  # "passed", "failed" or "skipped"
     message: str
     violated: Property | None = None
+    logs: str = ""
 
 
 def main() -> int:
@@ -41,10 +42,12 @@ def main() -> int:
     counts: Counter[str] = Counter()
     with ThreadPoolExecutor(options.jobs) as pool:
         try:
-            for seed, result in zip(seeds, pool.map(lambda seed: run_seed(seed, options), seeds)):
-                if result:
+            seed_of = {pool.submit(run_seed, seed, options): seed for seed in seeds}
+            for future in as_completed(seed_of):
+                if result := future.result():
                     counts[result.status] += 1
-                    print(f"seed {seed} {result.status}{': ' if result.message else ''}{result.message}", flush=True)
+                    message = f": {result.message}" if result.message else ""
+                    print(f"seed {seed_of[future]} {result.status}{message}{result.logs}", flush=True)
         finally:
             cancelled.set()
 
@@ -52,7 +55,8 @@ def main() -> int:
     if too_many_skipped:
         print(f"`rlhf check` refuses more than {MAX_SKIPPED_SHARE:.0%} of the programs.")
     skipped = f", {counts['skipped']} skipped" if counts["skipped"] else ""
-    print(f"{counts['passed']} passed, {counts['failed']} failed{skipped}")
+    unfinished = f", {len(seeds) - counts.total()} not finished" if counts.total() < len(seeds) else ""
+    print(f"{counts['passed']} passed, {counts['failed']} failed{skipped}{unfinished}")
     if counts["failed"] or too_many_skipped:
         return 1
     return 0 if counts.total() == len(seeds) else INTERRUPTED_CODE
@@ -124,12 +128,13 @@ def run_case(case: Case, rlhf: Path, keep_in: Path | None = None) -> Result:
         if keep_in:
             shutil.rmtree(keep_in, ignore_errors=True)
             keep_in.mkdir(parents=True)
+        runs = CaseRuns(rlhf, case, keep_in or Path(scratch))
         try:
-            return Result("passed", "; ".join(CaseRuns(rlhf, case, keep_in or Path(scratch)).check()))
+            return Result("passed", "; ".join(runs.check()))
         except Refused as refusal:
             return Result("skipped", str(refusal))
         except Failure as failure:
-            return Result("failed", f"[{failure.violated.value}] {failure}", failure.violated)
+            return Result("failed", f"[{failure.violated.value}] {failure}", failure.violated, runs.logs())
 
 
 def shrink(case: Case, violated: Property, rlhf: Path) -> Case:

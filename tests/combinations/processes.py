@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import threading
@@ -75,6 +76,17 @@ def session(command: list[str], log: Path, environment: dict[str, str]) -> Itera
             send(signal.SIGKILL, members)
         process.kill()
         process.wait()
+
+
+def first_line(server: subprocess.Popen[bytes]) -> str:
+    """Waits for a line of the server's standard output. It is empty if the server ends first."""
+    deadline = time.monotonic() + HANG_LIMIT_SECONDS
+    while not select.select([server.stdout], [], [], 0.05)[0]:
+        if cancelled.is_set():
+            raise Cancelled
+        if time.monotonic() > deadline:
+            raise Failure(Property.RUNS, "the engine hangs at its start")
+    return server.stdout.readline().decode().strip()
 
 
 def cancel_on_signals() -> None:

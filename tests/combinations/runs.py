@@ -15,8 +15,9 @@ from cases import Case
 from compare import assert_close, assert_identical, assert_identity, assert_same_end
 from failure import Failure, Property, Refused
 from files import HERE, PROGRAM, SFT_PROGRAM, write_case
+from logs import excerpts
 from plans import layout_flags
-from processes import Completed, Interruption, rank_processes, run_command, send, session_members
+from processes import Completed, Interruption, first_line, rank_processes, run_command, send, session_members
 from program import ITERATIONS, OTHER_TASK, SFT_RUN, TASK, evaluated_metric
 from records import assert_same_records, assert_terms_add_up
 
@@ -37,6 +38,7 @@ class CaseRuns:
         self.get = case.features.get
         self.notes: list[str] = []
         self.servers = ""
+        self.latest_run = ""
         on_stand_in = self.get("cuda") is True and bool(os.environ.get("RLHF_CUDA"))
         self.on_gpu = on_stand_in or self.get("cuda") == "real"
 
@@ -95,6 +97,15 @@ class CaseRuns:
                 self.run_interrupted()
                 self.resume()
         return list(dict.fromkeys(self.notes))
+
+    def logs(self) -> str:
+        """Excerpts of the command lines, and of the logs of the engine, of the latest run and of its ranks."""
+        files = [self.folder / "commands.sh", self.folder / "engine.log"]
+        if self.latest_run:
+            # The interrupted run has the directory in which it resumes.
+            directory = "resumed" if self.latest_run == "interrupted" else self.latest_run
+            files += [self.folder / f"{self.latest_run}.log", *sorted(self.folder.glob(f"{directory}/**/*.log"))]
+        return excerpts(self.folder, files)
 
     def count_launches(self) -> None:
         if (launches := self.folder / "launches.txt").exists():
@@ -198,6 +209,8 @@ class CaseRuns:
         self, name: str, arguments: list[str], variables: dict[str, str], interruption: Interruption | None = None
     ) -> Completed:
         command = [str(self.rlhf), *arguments]
+        if arguments[0] == "run":
+            self.latest_run = name
         with (self.folder / "commands.sh").open("a") as script:
             print(*(f"{variable}={value}" for variable, value in variables.items()), *command, file=script)
         inherited = {variable: value for variable, value in os.environ.items() if variable != "RLHF_TEST_SIZES"}
@@ -221,11 +234,12 @@ def engine_server(folder: Path, *teachers: str) -> Iterator[str]:
     command += [folder / teacher for teacher in teachers]
     with (
         (folder / "engine.log").open("w") as log,
-        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log) as server,
+        # `timeout` and Ctrl-C signal the whole process group. A server that died of that would look like a failure.
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, start_new_session=True) as server,
     ):
         try:
-            if not (url := server.stdout.readline().decode().strip()):
-                raise Failure(Property.RUNS, "the engine did not start; see engine.log")
+            if not (url := first_line(server)):
+                raise Failure(Property.RUNS, f"the engine exits with {server.wait()} before it serves")
             yield url
         finally:
             server.kill()

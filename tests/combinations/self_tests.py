@@ -4,15 +4,25 @@ RLHF_EXECUTABLE names `rlhf`, and RLHF_CUDA the folder of the stand-in GPU.
 """
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
 import unittest
 from pathlib import Path
 
+from cases import draw_case
+from features import REAL_GPU
 from files import HERE
 
 LAYOUTS = HERE.parent / "real_gpu/layouts.py"
+COMBINATIONS = HERE / "run"
+
+
+def seed_with(feature):
+    """A seed of `--real-gpu` that has the feature, and runs nothing before it starts its server."""
+    drawn = ((seed, draw_case(seed, REAL_GPU).features) for seed in range(1000))
+    return next(str(seed) for seed, features in drawn if features.get(feature) and not features.get("from_adapter"))
 
 
 class InFolder(unittest.TestCase):
@@ -55,6 +65,40 @@ class LayoutFailures(InFolder):
         code, output = self.python(LAYOUTS, self.script("rlhf", "exec sleep 100000"), "dp", "--seconds=0.1")
         self.assertEqual(code, 1, output)
         self.assertIn("dp FAILS: the time is up: reference has not ended", output)
+
+
+class SeedReports(InFolder):
+    def test_signal_to_the_group_while_the_engine_starts_is_no_failure(self):
+        started = self.folder / "started"
+        os.mkfifo(started)
+        python = self.script("python", f"echo $$ >'{started}'; exec sleep 100000")
+        command = [sys.executable, COMBINATIONS, self.script("rlhf", "exit 1"), seed_with("engine"), "--real-gpu"]
+        environment = os.environ | {"RLHF_PYTHON": str(python)}
+
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, start_new_session=True) as test:
+            server = Path("/proc", started.read_text().strip())
+            os.killpg(test.pid, signal.SIGTERM)
+            self.assertEqual(test.stdout.read().decode(), "0 passed, 0 failed, 1 not finished\n")
+        self.assertEqual(test.returncode, 130)
+        self.assertFalse(server.exists())
+
+    def test_engine_that_cannot_start_shows_its_log(self):
+        python = self.script("python", "echo no module named torch >&2; exit 4")
+        rlhf = self.script("rlhf", "exit 1")
+        code, output = self.python(COMBINATIONS, rlhf, seed_with("engine"), "--real-gpu", RLHF_PYTHON=str(python))
+        self.assertEqual(code, 1, output)
+        self.assertIn("the engine exits with 4 before it serves", output)
+        self.assertIn("no module named torch", output)
+
+    def test_failed_run_shows_its_whole_message_and_the_log_of_its_rank(self):
+        fails = "mkdir planned; seq 500 >planned/rank.log; echo '× first line'; echo '│ second line'; exit 1"
+        rlhf = self.script("rlhf", f'if [ "$1" = run ]; then {fails}; fi')
+        python = self.script("python", "echo http://engine.invalid")
+        code, output = self.python(COMBINATIONS, rlhf, seed_with("engine"), "--real-gpu", RLHF_PYTHON=str(python))
+        self.assertEqual(code, 1, output)
+        lines = [line.strip() for line in output.splitlines()]
+        for expected in "│ second line", "planned/rank.log:", "1", "[460 more lines]", "500":
+            self.assertIn(expected, lines)
 
 
 if __name__ == "__main__":

@@ -389,3 +389,8 @@ fn assert_self_test_passes(class: &str) {
 fn layouts_report_a_failed_task_and_a_hang_with_their_logs() {
     assert_self_test_passes("LayoutFailures");
 }
+
+#[test]
+fn combinations_tell_a_stop_from_a_failure_and_show_its_logs() {
+    assert_self_test_passes("SeedReports");
+}
