@@ -40,5 +40,9 @@ def simplifications(case: Case) -> Iterator[tuple[str, Case]]:
                     yield f"{name} of {call}", case._replace(plan=case.plan | {call: simpler})
 
 
+def without_server(case: Case) -> Case:
+    return case._replace(features=consistent(without(without(case.features, "engine"), "served_teacher")))
+
+
 def without(values: dict[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in values.items() if key != name}

@@ -1,23 +1,44 @@
 """A server with SGLang's routes that samples with transformers and PEFT, so that it takes every family. It prints its URL.
 
-If its argument names a checkpoint, it also scores prompts with that, as the server of a teacher does.
+If its argument names a checkpoint, it also scores prompts with that, as the server of a teacher does. If the installed
+packages cannot serve a fixture after `--fixtures`, it prints the reason in place of a URL, and ends.
 """
 
+import argparse
 import json
 import random
 import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.util import find_spec
+from pathlib import Path
 
 import torch
-from peft import PeftModel
+import transformers
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, logging
+
+# The largest error of a logit. Rounding gives the fixtures less than 1e-5.
+TOLERANCE = 1e-3
 
 state, lock = {"version": "default"}, threading.Lock()
 
 
 def load(folder):
     return AutoModelForCausalLM.from_pretrained(folder, attn_implementation="eager", dtype=torch.float32)
+
+
+@torch.no_grad()
+def obstacle(fixture):
+    """Why this transformers cannot serve the fixture's family; None if it gives the logits that the fixture has stored."""
+    release = f"transformers {transformers.__version__}"
+    if json.loads((fixture / "config.json").read_text())["model_type"] not in transformers.CONFIG_MAPPING:
+        return f"{release} does not know {fixture.name}"
+
+    sequence = json.loads((fixture / "rows.json").read_text())["sequence"]
+    logits = load(fixture)(torch.tensor([sequence]), use_cache=False).logits[0]
+    error = (logits - load_file(fixture / "expected.safetensors")["logits"]).abs().max().item()
+    return None if error < TOLERANCE else f"the logits of {fixture.name} in {release} are off by {error:.2g}"
 
 
 def likeliest(logp, k):
@@ -52,6 +73,8 @@ def answer(route, body):
         state.update(folder=body["model_path"], model=load(body["model_path"]), version=body["weight_version"])
     # A run tries its adapter before it has loaded the base. Both names begin with the run's id.
     elif route == "/load_lora_adapter" and body["lora_name"].startswith(state["version"].removesuffix("base")):
+        from peft import PeftModel
+
         state["model"] = PeftModel.from_pretrained(load(state["folder"]), body["lora_path"])
     elif route == "/detokenize":
         return {
@@ -82,9 +105,20 @@ class Routes(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("teacher", nargs="?")
+    parser.add_argument("--fixtures", nargs="*", type=Path, default=[])
+    parser.add_argument("--adapters", action="store_true", help="it will be sent LoRA adapters")
+    options = parser.parse_args()
     torch.set_num_threads(1)
     logging.disable_progress_bar()
-    for teacher in sys.argv[1:]:
+
+    obstacles = ["PEFT is not installed"] if options.adapters and not find_spec("peft") else []
+    if obstacles := obstacles + list(filter(None, map(obstacle, options.fixtures))):
+        print("; ".join(obstacles), flush=True)
+        sys.exit(1)
+
+    if teacher := options.teacher:
         state.update(teacher=load(teacher), tokenizer=AutoTokenizer.from_pretrained(teacher))
     ThreadingHTTPServer.request_queue_size = 256
     server = ThreadingHTTPServer(("127.0.0.1", 0), Routes)

@@ -21,5 +21,12 @@ class Refused(Exception):
     """`rlhf check` does not accept the program, or its filter runs out of rows on one rank as under its plan."""
 
 
+class UnfitEngine(Failure):
+    """The installed packages cannot serve the case's models, so its runs would rightly refuse the server."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(Property.RUNS, reason)
+
+
 class Cancelled(Exception):
     """The test run is ending, and this case has no result."""

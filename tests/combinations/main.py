@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
 
-from cases import Case, draw_case, simplifications
-from failure import Cancelled, Failure, Property, Refused
+from cases import Case, draw_case, simplifications, without_server
+from failure import Cancelled, Failure, Property, Refused, UnfitEngine
 from features import REAL_GPU, SAVINGS, SEVERAL_GPUS
 from fixed_seeds import FIXED_SEEDS, uncovered
 from plans import moves_weights
@@ -134,6 +134,11 @@ def run_case(case: Case, rlhf: Path, keep_in: Path | None = None) -> Result:
         except Refused as refusal:
             return Result("skipped", str(refusal))
         except Failure as failure:
+            # A machine with a GPU has its own packages. Elsewhere they are the project's, which must serve every family.
+            if isinstance(failure, UnfitEngine) and case.features.get("cuda") == "real":
+                result = run_case(without_server(case), rlhf, keep_in)
+                notes = [result.message, f"without the engine, since {failure}"]
+                return result._replace(message="; ".join(filter(None, notes)))
             return Result("failed", f"[{failure.violated.value}] {failure}", failure.violated, runs.logs())
 
 

@@ -13,8 +13,9 @@ from pathlib import Path
 
 from cases import Case
 from compare import assert_close, assert_identical, assert_identity, assert_same_end
-from failure import Failure, Property, Refused
-from files import HERE, PROGRAM, SFT_PROGRAM, write_case
+from failure import Failure, Property, Refused, UnfitEngine
+from features import Features
+from files import FIXTURES, HERE, PROGRAM, SFT_PROGRAM, write_case
 from logs import excerpts
 from plans import layout_flags
 from processes import Completed, Interruption, first_line, rank_processes, run_command, send, session_members
@@ -75,10 +76,8 @@ class CaseRuns:
             data = [source for source in self.sources if source.startswith("sums=")]
             self.run_to_end(SFT_RUN, [SFT_PROGRAM, *data, "--out", SFT_RUN], {}, Property.RUNS)
 
-        teachers = [self.get("teacher", "")] if self.get("served_teacher") else []
-        with (
-            engine_server(self.folder, *teachers) if teachers or self.get("engine") else nullcontext("") as self.servers
-        ):
+        has_server = self.get("engine") or self.get("served_teacher")
+        with engine_server(self.folder, self.case.features) if has_server else nullcontext("") as self.servers:
             self.run_planned()
             self.count_launches()
             assert_identity(self.case.features, self.folder / "planned")
@@ -228,19 +227,26 @@ class CaseRuns:
 
 
 @contextmanager
-def engine_server(folder: Path, *teachers: str) -> Iterator[str]:
+def engine_server(folder: Path, features: Features) -> Iterator[str]:
     """Yields the URL of a server. RLHF_PYTHON has transformers."""
     command = [os.environ.get("RLHF_PYTHON", HERE.parents[1] / ".venv/bin/python"), HERE / "engine_server.py"]
+    teachers = [features["teacher"]] if features.get("served_teacher") else []
+    policies = [features["family"]] if features.get("engine") else []
     command += [folder / teacher for teacher in teachers]
+    command += ["--adapters"] if policies and features.get("lora") else []
+    command += ["--fixtures", *(FIXTURES / family for family in teachers + policies)]
+
     with (
         (folder / "engine.log").open("w") as log,
         # `timeout` and Ctrl-C signal the whole process group. A server that died of that would look like a failure.
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, start_new_session=True) as server,
     ):
         try:
-            if not (url := first_line(server)):
+            if not (line := first_line(server)):
                 raise Failure(Property.RUNS, f"the engine exits with {server.wait()} before it serves")
-            yield url
+            if not line.startswith("http://"):
+                raise UnfitEngine(line)
+            yield line
         finally:
             server.kill()
 

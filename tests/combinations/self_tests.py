@@ -3,7 +3,9 @@
 RLHF_EXECUTABLE names `rlhf`, and RLHF_CUDA the folder of the stand-in GPU.
 """
 
+import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +15,7 @@ from pathlib import Path
 
 from cases import draw_case
 from features import REAL_GPU
-from files import HERE
+from files import FIXTURES, HERE, PROGRAM
 
 LAYOUTS = HERE.parent / "real_gpu/layouts.py"
 COMBINATIONS = HERE / "run"
@@ -99,6 +101,38 @@ class SeedReports(InFolder):
         lines = [line.strip() for line in output.splitlines()]
         for expected in "│ second line", "planned/rank.log:", "1", "[460 more lines]", "500":
             self.assertIn(expected, lines)
+
+
+class UnfitEngine(InFolder):
+    def fixture(self, name, **changes):
+        """A copy of gpt-oss with another config.json."""
+        config = shutil.copytree(FIXTURES / "gpt-oss", self.folder / name) / "config.json"
+        config.write_text(json.dumps(json.loads(config.read_text()) | changes))
+        return config.parent
+
+    def test_server_names_the_families_that_its_transformers_gets_wrong(self):
+        # transformers 5.17 clamps at 7 whatever the config says, and does not know Qwen4.
+        fixtures = [self.fixture("unclamped", swiglu_limit=7.0), self.fixture("newer", model_type="not_released")]
+        command = [sys.executable, HERE / "engine_server.py", "--fixtures", FIXTURES / "qwen3", *fixtures]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+            line = server.stdout.readline()
+            server.kill()
+        self.assertRegex(line, r"^the logits of unclamped in transformers \S+ are off by 3.6; .* does not know newer$")
+
+    def test_seed_runs_without_an_unfit_server_only_on_a_real_gpu(self):
+        python = self.script("python", "echo it lacks the family")
+        rlhf = self.script("rlhf", f'if [ "$1" = run ]; then cp {PROGRAM} "$COPY"; exit 5; fi')
+        copy = self.folder / "copy"
+        variables = {"RLHF_PYTHON": str(python), "COPY": str(copy)}
+
+        for feature in "engine", "served_teacher":
+            _, output = self.python(COMBINATIONS, rlhf, seed_with(feature), "--real-gpu", **variables)
+            self.assertRegex(output, "the planned run exits with 5.*without the engine, since it lacks the family")
+            self.assertNotIn("engine:", copy.read_text())
+
+        code, output = self.python(COMBINATIONS, rlhf, seed_with("engine"), **variables)
+        self.assertEqual(code, 1, output)
+        self.assertIn("failed: [runs] it lacks the family", output)
 
 
 if __name__ == "__main__":

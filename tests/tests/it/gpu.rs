@@ -394,3 +394,8 @@ fn layouts_report_a_failed_task_and_a_hang_with_their_logs() {
 fn combinations_tell_a_stop_from_a_failure_and_show_its_logs() {
     assert_self_test_passes("SeedReports");
 }
+
+#[test]
+fn combinations_notice_a_transformers_that_computes_a_family_differently() {
+    assert_self_test_passes("UnfitEngine");
+}
