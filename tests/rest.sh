@@ -9,7 +9,7 @@ rest_tests="(
     (package(rlhf-tests) and not $quick_end_to_end)
     or package(rlhf-comm)
     or (package(rlhf-runtime) and test(/^(generate|gpu|orphans|ranks|sharding)::/))
-    or (package(rlhf-kernels) and test(/^stand_in::/))
+    or (package(rlhf-kernels) and test(/^(cuda::gpu_tests|stand_in)::/))
     or (package(rlhf) and test(/^(ranks|verdict)::/))
     or (package(rlhf-plan) and test(/^(scale|search_properties)::/))
     or (package(rlhf-workers) and test(/^(installation|isolation|outages)::/))

@@ -57,17 +57,35 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
 #[cfg(test)]
 pub(crate) mod trials {
     use super::*;
-    use crate::cuda::host::Host;
+    use crate::cuda::test_device::{device, download, machine};
 
-    /// Every variant with each dtype it supports, and that dtype's tolerance.
-    pub(crate) fn all() -> [(Variant, Kind, f64); 5] {
+    /// A variant with a dtype that it supports.
+    pub(crate) struct Trial {
+        pub variant: Variant,
+        pub kind: Kind,
+        /// The device of the variant's tensors.
+        pub device: Device,
+        /// The dtype's tolerance.
+        pub tolerance: f64,
+    }
+
+    impl Trial {
+        /// A copy of a tensor in this dtype and on this device.
+        pub(crate) fn input(&self, tensor: &Tensor) -> Tensor {
+            tensor.detach().to_kind(self.kind).copy().to_device(self.device)
+        }
+    }
+
+    /// Every variant with each dtype that it supports. The first is the reference.
+    pub(crate) fn all() -> [Trial; 5] {
         [
-            (Variant::Reference, Kind::Double, 1e-12),
-            (Variant::Cpu, Kind::Float, 1e-5),
-            (Variant::Cpu, Kind::BFloat16, 1e-2),
-            (Variant::Gpu(Box::new(Host)), Kind::Float, 1e-5),
-            (Variant::Gpu(Box::new(Host)), Kind::BFloat16, 1e-2),
+            (Variant::Reference, Kind::Double, Device::Cpu, 1e-12),
+            (Variant::Cpu, Kind::Float, Device::Cpu, 1e-5),
+            (Variant::Cpu, Kind::BFloat16, Device::Cpu, 1e-2),
+            (Variant::Gpu(machine()), Kind::Float, device(), 1e-5),
+            (Variant::Gpu(machine()), Kind::BFloat16, device(), 1e-2),
         ]
+        .map(|(variant, kind, device, tolerance)| Trial { variant, kind, device, tolerance })
     }
 
     /// Pseudo-random f64 values within ±2 that every dtype represents exactly.
@@ -77,13 +95,13 @@ pub(crate) mod trials {
         scattered.to_kind(Kind::BFloat16).to_kind(Kind::Double).view(shape)
     }
 
-    /// Asserts that two tensors agree within `tolerance`, relative to the largest expected magnitude.
+    /// Asserts that two tensors on any devices agree within `tolerance`, relative to the largest expected magnitude.
     #[track_caller]
     pub(crate) fn assert_near(ours: &Tensor, expected: &Tensor, tolerance: f64) {
         assert_eq!(ours.size(), expected.size());
         if ours.numel() > 0 {
             let largest = |t: &Tensor| t.abs().max().double_value(&[]);
-            let max_error = largest(&(ours.to_kind(Kind::Double) - expected));
+            let max_error = largest(&(download(ours).to_kind(Kind::Double) - download(expected)));
             assert!(max_error <= tolerance * largest(expected), "{max_error} in {:?} {:?}", ours.kind(), ours.size());
         }
     }

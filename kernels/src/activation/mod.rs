@@ -64,7 +64,7 @@ fn gelu_tanh_body<const FMA: bool>(x: &mut [f32]) {
 mod tests {
     use super::*;
     use crate::KernelError;
-    use crate::cuda::host::Host;
+    use crate::cuda::test_device::{machine, to_vec, tolerance, upload, zeros};
     use crate::cuda::{Out, Span};
     use crate::panel::Panels;
     use tch::{Kind, Tensor};
@@ -107,12 +107,11 @@ mod tests {
 
     #[test]
     fn gpu_activations_match_cpu() -> Result<(), KernelError> {
-        let flat = |t: &Tensor| Vec::<f32>::try_from(t.to_kind(Kind::Float).reshape([-1])).expect("numbers");
         for (rows, width, kind) in [(3, 5, Kind::Float), (2, 1300, Kind::Float), (4, 64, Kind::BFloat16)] {
             let x = Tensor::randn([rows, 2 * width], tch::kind::FLOAT_CPU) * 20.0;
             let x = x.to_kind(kind);
             for activation in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
-                let half = |at| Panels::from_rows(&flat(&x.narrow(1, at, width)), width as usize);
+                let half = |at| Panels::from_rows(&to_vec(&x.narrow(1, at, width)), width as usize);
                 let mut gates = half(0);
                 let ups = half(width);
                 let mut plain = half(0);
@@ -121,18 +120,18 @@ mod tests {
                     apply(activation, plain.panel_mut(p));
                 }
 
-                let mut out = x.narrow(1, 0, width).zeros_like().contiguous();
-                gpu::act_and_mul(&Host, activation, width as usize, Span::of(&x)?, Out::of(&mut out)?)?;
-                let mut ungated = x.narrow(1, 0, width).copy().contiguous();
-                gpu::apply(&Host, activation, Out::of(&mut ungated)?)?;
+                let mut out = zeros(&[rows, width], kind);
+                gpu::act_and_mul(&machine(), activation, width as usize, Span::of(&upload(&x))?, Out::of(&mut out)?)?;
+                let mut ungated = upload(&x.narrow(1, 0, width).contiguous());
+                gpu::apply(&machine(), activation, Out::of(&mut ungated)?)?;
 
-                let tolerance = if kind == Kind::Float { 1e-6 } else { 8e-3 };
+                let tolerance = if kind == Kind::Float { tolerance(1e-6, 2e-6) as f32 } else { 8e-3 };
                 // An activation near 0 is a small difference of values as large as the gate.
                 let magnitude = |at| x.narrow(1, at, width).abs().to_kind(Kind::Float);
-                let error_scale = flat(&(magnitude(0) * (magnitude(width) + 1.0) + 1.0));
+                let error_scale = to_vec(&(magnitude(0) * (magnitude(width) + 1.0) + 1.0));
                 for (ours, expected) in [(out, gates), (ungated, plain)] {
                     let expected = expected.to_rows();
-                    for ((a, b), error_scale) in flat(&ours).iter().zip(expected).zip(&error_scale) {
+                    for ((a, b), error_scale) in to_vec(&ours).iter().zip(expected).zip(&error_scale) {
                         assert!((a - b).abs() <= tolerance * error_scale, "{activation:?}: {a}, {b}");
                     }
                 }

@@ -162,12 +162,12 @@ mod tests {
                     let wide = numbers(1, &[20, 2062]) * spread;
                     let d_out = numbers(2, &[20, width]);
                     let (d_wide, out) = Variant::Reference.gate_backward(gate, &wide, d_out.copy())?;
-                    for (variant, kind, tolerance) in &all()[1..] {
-                        let wide = wide.to_kind(*kind);
-                        assert_near(&variant.gate(gate, &wide)?, &out, *tolerance);
-                        let ours = variant.gate_backward(gate, &wide, d_out.to_kind(*kind))?;
-                        assert_near(&ours.0, &d_wide, *tolerance);
-                        assert_near(&ours.1, &out, *tolerance);
+                    for trial in &all()[1..] {
+                        let wide = trial.input(&wide);
+                        assert_near(&trial.variant.gate(gate, &wide)?, &out, trial.tolerance);
+                        let ours = trial.variant.gate_backward(gate, &wide, trial.input(&d_out))?;
+                        assert_near(&ours.0, &d_wide, trial.tolerance);
+                        assert_near(&ours.1, &out, trial.tolerance);
                     }
                 }
             }

@@ -196,7 +196,7 @@ fn sweep<M: Element + Copy + Send>(
 mod tests {
     use super::*;
     use crate::adamw::State;
-    use crate::cuda::host::Host;
+    use crate::cuda::test_device::{device, download, machine};
     use crate::variant::trials::{all, assert_near, numbers};
 
     const RULE: AdamW = AdamW { lr: 0.01, betas: (0.9, 0.999), eps: 1e-8, weight_decay: 0.1, max_norm: Some(1.0) };
@@ -208,17 +208,18 @@ mod tests {
     #[test]
     fn adamw_variants_match_reference() -> Result<(), KernelError> {
         let len = CHUNK + 5;
-        for (variant, kind, _) in all().into_iter().filter(|(_, kind, _)| *kind != Kind::BFloat16) {
-            let mut ours = buffers(numbers(0, &[len as i64]).to_kind(kind), kind);
-            let mut plain = ours.weights.to_kind(Kind::Float).copy();
+        for trial in all().into_iter().filter(|trial| trial.kind != Kind::BFloat16) {
+            let start = numbers(0, &[len as i64]);
+            let mut ours = buffers(trial.input(&start), trial.kind);
+            let mut plain = start.to_kind(Kind::Float);
             let first = &mut vec![0.0; len];
             let second = &mut vec![0.0; len];
 
             for count in 1..4 {
                 let gradient = numbers(count as u32, &[len as i64]);
-                let norm = variant.squares(&gradient.to_kind(kind))?.sqrt();
+                let norm = trial.variant.squares(&trial.input(&gradient))?.sqrt();
                 assert_near(&norm.into(), &gradient.norm(), 1e-6);
-                variant.adamw(&RULE, count, norm, &gradient.to_kind(kind), &mut ours)?;
+                trial.variant.adamw(&RULE, count, norm, &trial.input(&gradient), &mut ours)?;
                 RULE.step(
                     count,
                     norm,
@@ -234,22 +235,23 @@ mod tests {
     #[test]
     fn adamw_8bit_tracks_f32_on_noisy_gradients_of_any_scale() -> Result<(), KernelError> {
         let magnitudes = (numbers(0, &[501]) * 4.0 - 8.0).exp();
-        let train = |variant: Variant, moments: Kind| -> Result<Buffers, KernelError> {
-            let mut buffers = buffers(magnitudes.zeros_like().to_kind(Kind::Float), moments);
+        let train = |variant: Variant, device: Device, moments: Kind| -> Result<Buffers, KernelError> {
+            let mut buffers = buffers(Tensor::zeros([501], (Kind::Float, device)), moments);
             for count in 1..=3000 {
                 // Moments rounded to the nearest level would miss that the gradients shrink.
                 let gradient = (numbers(count as u32, &[501]) + 0.3) * &magnitudes * 0.9995f64.powi(count);
-                variant.adamw(&RULE, count, 0.5, &gradient.to_kind(Kind::Float), &mut buffers)?;
+                variant.adamw(&RULE, count, 0.5, &gradient.to_kind(Kind::Float).to_device(device), &mut buffers)?;
             }
             Ok(buffers)
         };
 
-        let exact = train(Variant::Cpu, Kind::Float)?;
-        let ours = train(Variant::Cpu, Kind::Uint8)?;
+        let exact = train(Variant::Cpu, Device::Cpu, Kind::Float)?;
+        let ours = train(Variant::Cpu, Device::Cpu, Kind::Uint8)?;
         let relative_error = ((&ours.weights - &exact.weights).norm() / exact.weights.norm()).double_value(&[]);
         let bias = (ours.weights.mean(None) / exact.weights.mean(None)).double_value(&[]);
         assert!(relative_error < 0.2 && (bias - 1.0).abs() < 0.05, "{relative_error} {bias}");
-        assert_eq!(train(Variant::Gpu(Box::new(Host)), Kind::Uint8)?.weights, ours.weights);
+        let by_kernel = train(Variant::Gpu(machine()), device(), Kind::Uint8)?;
+        assert_eq!(download(&by_kernel.weights), ours.weights);
 
         let stored = bytes::decoded(ours.moments.each_ref());
         assert_eq!(bytes::decoded(bytes::encoded(stored.each_ref()).each_ref()), stored);

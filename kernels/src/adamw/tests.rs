@@ -1,21 +1,13 @@
-//! The CUDA source, emulated on the CPU, against the reference step.
+//! The CUDA source against the reference step.
 
 use proptest::prelude::*;
-use tch::{Device, Kind, Tensor};
+use tch::{Kind, Tensor};
 
 use super::gpu::{self, Begin, PARTS, squares};
 use super::*;
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{download, machine, randn, to_vec, upload, zeros};
 use crate::cuda::{Out, Span};
-
-fn numbers(tensor: &Tensor) -> Vec<f32> {
-    Vec::try_from(tensor.to_kind(Kind::Float)).expect("a flat tensor")
-}
-
-fn zeros(len: i64, kind: Kind) -> Tensor {
-    Tensor::zeros([len], (kind, Device::Cpu))
-}
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
@@ -30,24 +22,24 @@ proptest! {
         let kind = [Kind::Float, Kind::BFloat16, Kind::Half][kind];
 
         // An offset of one element disables vectorised loads.
-        let start = Tensor::randn([len + offset], (Kind::Float, Device::Cpu)).narrow(0, offset, len);
+        let start = randn(&[len + offset], Kind::Float).narrow(0, offset, len);
         let mut weights = start.shallow_clone();
-        let mut first = zeros(len, Kind::Float);
-        let mut second = zeros(len, Kind::Float);
-        let mut rounded = zeros(len, kind);
-        let mut parts = zeros(PARTS as i64, Kind::Double);
-        let mut sum = zeros(1, Kind::Double);
-        let mut expected = [numbers(&start), numbers(&first), numbers(&second)];
+        let mut first = zeros(&[len], Kind::Float);
+        let mut second = zeros(&[len], Kind::Float);
+        let mut rounded = zeros(&[len], kind);
+        let mut parts = zeros(&[PARTS as i64], Kind::Double);
+        let mut sum = zeros(&[1], Kind::Double);
+        let mut expected = [to_vec(&start), to_vec(&first), to_vec(&second)];
 
         for count in 1..4 {
-            let gradient = Tensor::randn([len], (Kind::Float, Device::Cpu)).to_kind(kind);
+            let gradient = randn(&[len], kind);
             let part = (split * len as f64) as i64;
             let mut step = || -> Result<(), KernelError> {
                 for (begin, at, len) in [(Begin::Zero, 0, part), (Begin::Continue, part, len - part)] {
                     let gradient = gradient.narrow(0, at, len);
-                    squares(&Host, Span::of(&gradient)?, begin, Out::of(&mut parts)?, Out::of(&mut sum)?)?;
+                    squares(&machine(), Span::of(&gradient)?, begin, Out::of(&mut parts)?, Out::of(&mut sum)?)?;
                 }
-                rule.step_on_gpu(&Host, count, Span::of(&sum)?, Span::of(&gradient)?, gpu::GpuState {
+                rule.step_on_gpu(&machine(), count, Span::of(&sum)?, Span::of(&gradient)?, gpu::GpuState {
                     weights: Out::of(&mut weights)?,
                     rounded: Some(Out::of(&mut rounded)?),
                     first: Out::of(&mut first)?,
@@ -56,16 +48,16 @@ proptest! {
             };
             step()?;
 
-            let norm = numbers(&gradient).iter().map(|g| f64::from(*g).powi(2)).sum::<f64>();
+            let norm = to_vec(&gradient).iter().map(|g| f64::from(*g).powi(2)).sum::<f64>();
             prop_assert!((sum.double_value(&[0]) - norm).abs() <= 1e-12 * norm);
             let [w, m, v] = &mut expected;
-            rule.step(count, norm.sqrt(), &numbers(&gradient), State { weights: w, first: m, second: v });
+            rule.step(count, norm.sqrt(), &to_vec(&gradient), State { weights: w, first: m, second: v });
         }
 
         for (ours, theirs) in [&weights, &first, &second].iter().zip(&expected) {
-            prop_assert!(ours.allclose(&Tensor::from_slice(theirs), 1e-5, 1e-6, false));
+            prop_assert!(download(ours).allclose(&Tensor::from_slice(theirs), 1e-5, 1e-6, false));
         }
-        prop_assert_eq!(numbers(&rounded), numbers(&weights.to_kind(kind)));
+        prop_assert_eq!(to_vec(&rounded), to_vec(&weights.to_kind(kind)));
     }
 }
 
@@ -73,13 +65,13 @@ proptest! {
 fn adamw_gpu_skips_non_finite_gradient() -> Result<(), KernelError> {
     let rule = AdamW { lr: 0.1, betas: (0.9, 0.99), eps: 1e-8, weight_decay: 0.1, max_norm: None };
     for bad in [f64::NAN, f64::INFINITY] {
-        let mut state = [1.0f32, 2.0, 3.0].map(|x| Tensor::from_slice(&[x; 5]));
+        let mut state = [1.0f32, 2.0, 3.0].map(|x| upload(&Tensor::from_slice(&[x; 5])));
         let [w, m, v] = &mut state;
-        let gradient = Tensor::from_slice(&[1f32; 5]);
-        let sum = Tensor::from_slice(&[bad]);
+        let gradient = upload(&Tensor::from_slice(&[1f32; 5]));
+        let sum = upload(&Tensor::from_slice(&[bad]));
         let state = gpu::GpuState { weights: Out::of(w)?, rounded: None, first: Out::of(m)?, second: Out::of(v)? };
 
-        rule.step_on_gpu(&Host, 1, Span::of(&sum)?, Span::of(&gradient)?, state)?;
+        rule.step_on_gpu(&machine(), 1, Span::of(&sum)?, Span::of(&gradient)?, state)?;
         assert_eq!([&*w, m, v].map(|t| t.double_value(&[4])), [1.0, 2.0, 3.0]);
     }
     Ok(())

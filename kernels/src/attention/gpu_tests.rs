@@ -1,4 +1,4 @@
-//! The CUDA source, emulated on the CPU, against the CPU's paged attention.
+//! The CUDA source against the CPU's paged attention.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
@@ -6,7 +6,7 @@ use tch::{Device, Kind, Tensor};
 use super::gpu::{AttentionPlan, CacheContents, Cores, KvTensors, PagedLayout};
 use super::*;
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{device, download, machine, to_vec, tolerance, upload, zeros};
 use crate::cuda::{Out, Span};
 
 /// Per group, the prompt's length and the lengths of its responses.
@@ -91,30 +91,30 @@ fn run_kernels(
 ) -> Result<[Tensor; 2], KernelError> {
     let mut places = fixture.places.clone();
     places.iter_mut().for_each(|place| place.own.len -= step_index);
-    let mut plan = AttentionPlan::new(&fixture.slots, &places, rule, step_index + 1, Device::Cpu)?;
+    let mut plan = AttentionPlan::new(&fixture.slots, &places, rule, step_index + 1, device())?;
     plan.cores = cores;
 
-    let [keys, values] = [&fixture.keys, &fixture.values].map(|t| t.to_kind(kind));
-    let queries = Tensor::from_slice(&fixture.queries).to_kind(kind);
-    let step = Tensor::from_slice(&[step_index as i64]);
+    let [keys, values] = [&fixture.keys, &fixture.values].map(|t| upload(&t.to_kind(kind)));
+    let queries = upload(&Tensor::from_slice(&fixture.queries).to_kind(kind));
+    let step = upload(&Tensor::from_slice(&[step_index as i64]));
     let mut out = queries.zeros_like();
-    let mut lse = Tensor::zeros([(places.len() * fixture.slots.shape().heads) as i64], tch::kind::FLOAT_CPU);
+    let mut lse = zeros(&[(places.len() * fixture.slots.shape().heads) as i64], Kind::Float);
     // Stale scratch is NaN.
-    let mut scratch = Tensor::full([plan.scratch() as i64], f64::NAN, (Kind::Float, Device::Cpu));
-    let mut layers = KvTensors::new(1, contents(fixture.slots.shape()), kind, Device::Cpu)?;
+    let mut scratch = Tensor::full([plan.scratch() as i64], f64::NAN, (Kind::Float, device()));
+    let mut layers = KvTensors::new(1, contents(fixture.slots.shape()), kind, device())?;
     layers.hold(vec![[keys, values]])?;
 
     let scratch = Out::of(&mut scratch)?;
     let queries = Span::of(&queries)?;
     plan.attend(
-        &Host,
+        &machine(),
         Span::of(&step)?,
         layers.layer(0),
         scratch,
         queries,
         (Out::of(&mut out)?, Some(Out::of(&mut lse)?)),
     )?;
-    Ok([out.to_kind(Kind::Float), lse])
+    Ok([download(&out).to_kind(Kind::Float), download(&lse)])
 }
 
 /// Compares the output and the log-sum-exp at step `step_index` with the CPU's, for each dtype and kind of cores.
@@ -131,8 +131,10 @@ fn compare(
     let expected = [out, lse].map(|panels| Tensor::from_slice(&panels.to_rows()));
 
     for mode in modes {
-        // bf16 rounds the output, and on tensor cores the weights. Scores are exact in every dtype.
-        let tolerances = [if mode.0 == Kind::Float { 2e-5 } else { 1e-2 }, 2e-5];
+        // bf16 rounds the output, and on tensor cores the weights. Scores are summed in f32 for every dtype.
+        let of_output = if mode.0 == Kind::Float { 2e-5 } else { 1e-2 };
+        let of_lse = if mode.1 == Cores::Tensor { tolerance(2e-5, 1e-4) } else { 2e-5 };
+        let tolerances = [of_output, of_lse];
         let actual = run_kernels(fixture, rule, step_index, *mode)?;
         for ((ours, expected), tolerance) in actual.iter().zip(&expected).zip(tolerances) {
             if !ours.allclose(expected, tolerance, tolerance, false) {
@@ -228,7 +230,7 @@ fn attention_plan_reads_shared_prompt_once() -> Result<(), KernelError> {
     };
     let plan = |len, steps| {
         let places: Vec<TokenSlot> = (1..9).map(|slot| place(slot, len)).collect();
-        AttentionPlan::new(&slots, &places, &ScoreConfig::plain(64), steps, Device::Cpu)
+        AttentionPlan::new(&slots, &places, &ScoreConfig::plain(64), steps, device())
     };
 
     // Two splits of the prompt for 8 · 2 queries, and one split per sample.
@@ -244,21 +246,21 @@ fn paged_attention_writes_nothing_outside_planned_steps() -> Result<(), KernelEr
     let shape = AttentionShape { layers: 1, heads: 2, kv_heads: 1, dim: 8 };
     let slots = PagedLayout::new(shape, 9, &[9])?;
     let place = TokenSlot { position: 4, context: None, own: Prefix { slot: 0, len: 5 } };
-    let plan = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, Device::Cpu)?;
-    let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, Device::Cpu));
+    let plan = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, device())?;
+    let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, device()));
     let queries = numbers(16);
-    let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, Device::Cpu)?;
+    let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, device())?;
     layers.hold(vec![[(); 2].map(|()| numbers(slots.len()))])?;
 
     for (step_index, written) in [(-1i64, false), (0, true), (2, true), (3, false)] {
         let mut scratch = numbers(plan.scratch());
         let mut out = numbers(16) * 7.0;
-        let step = Tensor::from_slice(&[step_index]);
+        let step = upload(&Tensor::from_slice(&[step_index]));
         let scratch = Out::of(&mut scratch)?;
         let to = Out::of(&mut out)?;
-        plan.attend(&Host, Span::of(&step)?, layers.layer(0), scratch, Span::of(&queries)?, (to, None))?;
+        plan.attend(&machine(), Span::of(&step)?, layers.layer(0), scratch, Span::of(&queries)?, (to, None))?;
         let expected = if written { 1.0 } else { 7.0 };
-        assert_eq!(out, numbers(16) * expected, "step {step_index}");
+        assert_eq!(to_vec(&out), [expected; 16], "step {step_index}");
     }
     Ok(())
 }

@@ -122,8 +122,11 @@ impl<'a, T: Element> Span<'a, T> {
     pub fn of(tensor: &'a Tensor) -> Result<Self, KernelError> {
         let kind = tensor.kind();
         let device = tensor.device();
-        // Tests emulate kernels on the CPU.
-        let on_gpu = device.is_cuda() || cfg!(test) && device == Device::Cpu;
+        let on_gpu = cfg_select! {
+            // The tests' emulator runs kernels on the CPU.
+            test => device == super::test_device::device(),
+            _ => device.is_cuda(),
+        };
         if !on_gpu || !tensor.is_contiguous() || !T::KINDS.contains(&kind) {
             return Err(KernelError::invalid(format!(
                 "expected a contiguous tensor of {:?} on a GPU, found {kind:?} on {device:?}",

@@ -2,7 +2,7 @@
 //!
 //! An op's folder has its kernels in `kernel.cu` and their launcher in `gpu.rs`. CUDA's libraries are loaded when a [`Gpu`] is
 //! opened, so building needs none and a machine without them runs everything else. Tests run the same launchers and the same
-//! CUDA source, emulated on the CPU.
+//! CUDA source, emulated on the CPU or, under `RLHF_TEST_DEVICE=cuda`, on a GPU.
 //!
 //! # Why launching is safe
 //!
@@ -14,6 +14,8 @@ mod allocator;
 mod compile;
 mod driver;
 mod gpu;
+#[cfg(all(test, target_os = "linux"))]
+mod gpu_tests;
 mod graph;
 #[cfg(test)]
 pub(crate) mod host;
@@ -24,6 +26,8 @@ pub mod nvtx;
 mod pinned;
 pub(crate) mod sources;
 mod staging;
+#[cfg(test)]
+pub(crate) mod test_device;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The table of CUDA sources. Those of decoding are loaded before a graph is captured, and the tests compile each for five GPUs.
+//! The table of CUDA sources. Those of decoding are loaded before a graph is captured, and the tests compile each for six GPUs.
 
 use super::Source;
 

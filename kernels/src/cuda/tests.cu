@@ -1,6 +1,6 @@
 // Test kernels for the shared device functions and for the CPU emulator.
-#include "device.h"
-#include "tensor_core.h"
+#include "../cuda/device.h"
+#include "../cuda/tensor_core.h"
 #include "../philox/philox.h"
 
 namespace tests {

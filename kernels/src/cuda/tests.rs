@@ -1,12 +1,14 @@
-//! Compilation of every CUDA source, launch arguments, and the shared device functions on the CPU emulator.
+//! Compilation of every CUDA source, launch arguments, and the shared device functions, and the emulator's own checks.
 
 use half::{bf16, f16};
 use tch::{Device, Kind, Tensor};
 
 use super::host::Host;
+use super::test_device::{device, machine, to_vec, tolerance, upload, zeros};
 use super::*;
 use crate::KernelError;
 use crate::philox::Stream;
+use crate::variant::trials::{assert_near, numbers};
 
 #[test]
 fn emulator_includes_every_source() {
@@ -117,19 +119,16 @@ struct Conversion {
 
 /// Applies an element-wise kernel.
 fn map_elements(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, KernelError> {
-    let mut out = Tensor::zeros(from.size(), (to, Device::Cpu));
+    let from = upload(from);
+    let mut out = zeros(&from.size(), to);
     let numbers = Conversion {
-        from: Span::<Real>::of(from)?.floats(),
+        from: Span::<Real>::of(&from)?.floats(),
         to: Out::<Real>::of(&mut out)?.floats(),
         count: from.numel() as i64,
     };
-    // SAFETY: the struct mirrors the kernel's, and the tensors are on the CPU, where it runs.
-    unsafe { launch(&Host, &kernel(name, 32), [1, 1, 1], &numbers) }?;
+    // SAFETY: the struct mirrors the kernel's, and both tensors have `count` elements.
+    unsafe { launch(&machine(), &kernel(name, 32), [1, 1, 1], &numbers) }?;
     Ok(out)
-}
-
-fn to_f32_vec(tensor: &Tensor) -> Vec<f32> {
-    Vec::try_from(tensor.to_kind(Kind::Float)).expect("a flat tensor")
 }
 
 fn same_bits(a: f32, b: f32) -> bool {
@@ -142,7 +141,7 @@ fn device_conversion_round_trips_every_f16_and_bf16() -> Result<(), KernelError>
     for kind in [Kind::Half, Kind::BFloat16] {
         let halves = Tensor::from_slice(&bit_patterns).view_dtype(kind);
         let read = map_elements("tests_convert", &halves, Kind::Float)?;
-        for (bits, ours) in bit_patterns.iter().zip(to_f32_vec(&read)) {
+        for (bits, ours) in bit_patterns.iter().zip(to_vec(&read)) {
             let exact = match kind {
                 Kind::Half => f16::from_bits(*bits as u16).to_f32(),
                 _ => bf16::from_bits(*bits as u16).to_f32(),
@@ -151,7 +150,7 @@ fn device_conversion_round_trips_every_f16_and_bf16() -> Result<(), KernelError>
         }
 
         let written = map_elements("tests_convert", &read, kind)?;
-        let pairs = to_f32_vec(&written).into_iter().zip(to_f32_vec(&read));
+        let pairs = to_vec(&written).into_iter().zip(to_vec(&read));
         assert!(pairs.into_iter().all(|(a, b)| same_bits(a, b)), "{kind:?}");
     }
     Ok(())
@@ -166,7 +165,7 @@ fn device_conversion_rounds_f32_to_nearest() -> Result<(), KernelError> {
     let tensor = Tensor::from_slice(&numbers);
 
     for kind in [Kind::Half, Kind::BFloat16] {
-        let rounded = to_f32_vec(&map_elements("tests_convert", &tensor, kind)?);
+        let rounded = to_vec(&map_elements("tests_convert", &tensor, kind)?);
         for (x, ours) in numbers.iter().zip(rounded) {
             let exact = match kind {
                 Kind::Half => f16::from_f32(*x).to_f32(),
@@ -182,7 +181,7 @@ fn device_conversion_rounds_f32_to_nearest() -> Result<(), KernelError> {
 fn device_exp_matches_cpu() -> Result<(), KernelError> {
     let mut numbers: Vec<f32> = (0..40_000).map(|i| i as f32 * 0.0043 - 88.0).collect();
     numbers.extend([f32::NEG_INFINITY, -1e30, -0.0]);
-    let ours = to_f32_vec(&map_elements("tests_exponential", &Tensor::from_slice(&numbers), Kind::Float)?);
+    let ours = to_vec(&map_elements("tests_exponential", &Tensor::from_slice(&numbers), Kind::Float)?);
     for (x, ours) in numbers.iter().zip(ours).filter(|(x, _)| **x < 88.0) {
         assert_eq!(ours, crate::math::exp::<true>(*x), "exp({x})");
     }
@@ -202,10 +201,10 @@ struct Uniforms {
 fn device_philox_matches_cpu() -> Result<(), KernelError> {
     let stream = Stream::new(3, 4, 5);
     let row = 1 << 40 | 77;
-    let mut out = Tensor::zeros([500], (Kind::Double, Device::Cpu));
+    let mut out = zeros(&[500], Kind::Double);
     let uniforms = Uniforms { to: Out::<f64>::of(&mut out)?.start(), count: 500, row, key: stream.key() };
-    // SAFETY: the struct mirrors the kernel's, and the tensor is on the CPU, where it runs.
-    unsafe { launch(&Host, &kernel("tests_uniform", 32), [1, 1, 1], &uniforms) }?;
+    // SAFETY: the struct mirrors the kernel's, and the tensor has `count` elements.
+    unsafe { launch(&machine(), &kernel("tests_uniform", 32), [1, 1, 1], &uniforms) }?;
 
     for i in 0..500u32 {
         assert_eq!(out.double_value(&[i64::from(i)]), stream.uniform(row, i, i * i));
@@ -230,27 +229,35 @@ struct Product {
     pending: i64,
 }
 
-/// `a` times `b` transposed, then `a` times `b`, of 16 × 16 matrices on the emulated tensor cores.
-fn products(kernel: &Kernel, [a, b]: [&Tensor; 2], pending: i64) -> Result<Tensor, KernelError> {
-    let c = Tensor::zeros([2, 16, 16], (Kind::Float, Device::Cpu));
+/// `a` times `b` transposed, then `a` times `b`, of 16 × 16 bf16 matrices that are on the machine's device.
+fn products(
+    machine: &impl Machine,
+    shared_bytes: usize,
+    [a, b]: &[Tensor; 2],
+    pending: i64,
+) -> Result<Tensor, KernelError> {
+    let c = Tensor::zeros([2, 16, 16], (Kind::Float, a.device()));
     let [a, b, out] = [a, b, &c].map(|tensor| tensor.data_ptr() as u64);
     let product = Product { a, b, c: out, pending };
-    // SAFETY: the struct mirrors the kernel's, and the tensors are on the CPU, where it runs.
-    unsafe { launch(&Host, kernel, [1, 1, 1], &product) }?;
+    // SAFETY: the struct mirrors the kernel's, and the tensors are where it runs.
+    unsafe { launch(machine, &kernel("tests_product", 32).with_shared(shared_bytes), [1, 1, 1], &product) }?;
     Ok(c)
 }
 
 #[test]
-fn emulated_tensor_cores_need_completed_async_copies() -> Result<(), KernelError> {
-    use crate::variant::trials::{assert_near, numbers};
+fn tensor_cores_multiply_plain_and_transposed_tiles() -> Result<(), KernelError> {
     let [a, b] = [1, 2].map(|seed| numbers(seed, &[16, 16]));
     let expected = Tensor::stack(&[a.matmul(&b.tr()), a.matmul(&b)], 0);
-    let [a, b] = [a, b].map(|matrix| matrix.to_kind(Kind::BFloat16));
-    let with_shared = |bytes| kernel("tests_product", 32).with_shared(bytes);
-    assert_near(&products(&with_shared(1024), [&a, &b], 0)?, &expected, 1e-6);
+    let factors = [a, b].map(|matrix| matrix.to_kind(Kind::BFloat16).to_device(device()));
+    assert_near(&products(&machine(), 1024, &factors, 0)?, &expected, tolerance(1e-6, 4e-6));
+    Ok(())
+}
 
-    let early = products(&with_shared(1024), [&a, &b], 1)?;
+#[test]
+fn emulator_reports_unfinished_async_copies_and_too_little_shared_memory() -> Result<(), KernelError> {
+    let factors = [(); 2].map(|()| Tensor::ones([16, 16], (Kind::BFloat16, Device::Cpu)));
+    let early = products(&Host, 1024, &factors, 1)?;
     assert_eq!(early.isnan().all().int64_value(&[]), 1);
-    assert!(products(&with_shared(1008), [&a, &b], 0).is_err());
+    assert!(products(&Host, 1008, &factors, 0).is_err());
     Ok(())
 }

@@ -7,7 +7,7 @@ use super::chunked::Method;
 use super::fused::Fused;
 use super::*;
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{device, machine, upload, zeros};
 use crate::panel::Panels;
 use crate::tree_attention::Branch;
 use crate::variant::trials::{assert_near, numbers};
@@ -89,8 +89,8 @@ const WIDE: Delta =
 
 /// Each method with a dtype that it takes, and that dtype's tolerance.
 fn methods(shape: Delta, branches: &[Branch]) -> Result<[(ChunkedDelta, Kind, f64); 3], KernelError> {
-    let unfused = || ChunkedDelta::unfused(shape, branches, Device::Cpu);
-    let fused = Fused::new(Box::new(Host), shape, branches, Device::Cpu)?;
+    let unfused = || ChunkedDelta::unfused(shape, branches, device());
+    let fused = Fused::new(machine(), shape, branches, device())?;
     Ok([
         (unfused(), Kind::Double, 1e-11),
         (unfused(), Kind::Float, 1e-4),
@@ -116,12 +116,12 @@ fn chunked_delta_matches_recurrence_forward_and_backward() -> Result<(), KernelE
         let sections = [shape.keys(), shape.keys(), shape.values(), shape.values(), shape.heads, shape.heads];
         let sections = |x: Tensor| x.split_with_sizes(sections.map(|n| n as i64), 1);
         for (chunked, kind, tolerance) in methods(shape, &branches())? {
-            let projected = projected.to_kind(kind);
-            let weights = weights.map(|w| w.to_kind(kind));
+            let [projected, d_out] = [&projected, &d_out].map(|x| upload(&x.to_kind(kind)));
+            let weights = weights.map(|w| upload(&w.to_kind(kind)));
             assert_near(&chunked.forward(&projected, &weights)?, &expected.detach(), tolerance);
 
             let mut d_weights = weights.map(|w| w.zeros_like().to_kind(Kind::Double));
-            let d_projected = chunked.backward(&projected, &weights, &d_out.to_kind(kind), &mut d_weights)?;
+            let d_projected = chunked.backward(&projected, &weights, &d_out, &mut d_weights)?;
             for (ours, theirs) in sections(d_projected).iter().zip(sections(input.grad())) {
                 assert_near(ours, &theirs, tolerance);
             }
@@ -141,8 +141,8 @@ fn chunked_delta_matches_recurrence_forward_and_backward() -> Result<(), KernelE
 #[test]
 fn delta_prefill_reads_and_updates_decoding_states() -> Result<(), KernelError> {
     for shape in [SHAPE, WIDE] {
-        let weights = weights(&shape).map(|w| w.to_kind(Kind::BFloat16).to_kind(Kind::Float));
-        let mut states = [(); 4].map(|()| States::new(shape, 2, Device::Cpu));
+        let weights = weights(&shape).map(|w| upload(&w.to_kind(Kind::BFloat16).to_kind(Kind::Float)));
+        let mut states = [(); 4].map(|()| States::new(shape, 2, device()));
         for states in &mut states {
             states.begin(3, None);
             states.begin(1, None);
@@ -152,11 +152,11 @@ fn delta_prefill_reads_and_updates_decoding_states() -> Result<(), KernelError> 
         // The second pass has a sequence that is shorter than the convolution.
         for (seed, lengths) in [(6, [2, 66]), (7, [5, 1])] {
             let rows = lengths[0] + lengths[1];
-            let projected = numbers(seed, &[rows as i64, shape.width() as i64]);
-            let mut table = StateTable::idle(rows, Device::Cpu);
+            let projected = upload(&numbers(seed, &[rows as i64, shape.width() as i64]));
+            let mut table = StateTable::idle(rows, device());
             decoded.fill(&mut table, &[vec![3; lengths[0]], vec![1; lengths[1]]].concat());
-            let mut expected = Tensor::zeros([rows as i64, shape.values() as i64], tch::kind::FLOAT_CPU);
-            decoded.advance_on_gpu(&Host, 1, &weights, &table, &projected.to_kind(Kind::Float), &mut expected)?;
+            let mut expected = zeros(&[rows as i64, shape.values() as i64], Kind::Float);
+            decoded.advance_on_gpu(&machine(), 1, &weights, &table, &projected.to_kind(Kind::Float), &mut expected)?;
 
             let of_slots = |states: &States| states.of_slots([3, 1].into_iter());
             let branches = [0..lengths[0], lengths[0]..rows].map(|tokens| Branch { before: vec![], tokens });
@@ -189,7 +189,7 @@ fn delta_decoding_matches_recurrence_on_cpu_and_gpu() -> Result<(), Box<dyn std:
         let projected = projected.to_kind(Kind::Float);
         let weights = weights.map(|w| w.to_kind(Kind::Float));
         let floats = |x: &Tensor| crate::slices::slice::<f32>(x).to_vec();
-        let [mut host, mut gpu] = [(); 2].map(|()| States::new(shape, 2, Device::Cpu));
+        let [mut host, mut gpu] = [Device::Cpu, device()].map(|device| States::new(shape, 2, device));
 
         // Slots, the slots that they are copied from, and their rows.
         for step in [
@@ -216,10 +216,10 @@ fn delta_decoding_matches_recurrence_on_cpu_and_gpu() -> Result<(), Box<dyn std:
             );
             assert_near(&Tensor::from_slice(&out.to_rows()).view_as(&expected), &expected, 1e-4);
 
-            let mut table = StateTable::idle(slots.len(), Device::Cpu);
-            let mut out = expected.zeros_like().to_kind(Kind::Float);
+            let mut table = StateTable::idle(slots.len(), device());
+            let mut out = zeros(&expected.size(), Kind::Float);
             gpu.fill(&mut table, &slots);
-            gpu.advance_on_gpu(&Host, 1, &weights, &table, &input, &mut out)?;
+            gpu.advance_on_gpu(&machine(), 1, &weights.map(upload), &table, &upload(&input), &mut out)?;
             assert_near(&out, &expected, 1e-4);
         }
     }

@@ -1,4 +1,4 @@
-//! The CUDA source, emulated on the CPU, against the f64 reference.
+//! The CUDA source against the f64 reference.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
@@ -6,12 +6,8 @@ use tch::{Device, Kind, Tensor};
 use super::gpu::{Chunk, FoldMode, Sums};
 use super::*;
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{download, machine, upload, zeros};
 use crate::cuda::{Out, Span};
-
-fn zeros(sizes: &[i64], kind: Kind) -> Tensor {
-    Tensor::zeros(sizes, (kind, Device::Cpu))
-}
 
 /// One rank's vocabulary shard: its chunks of logits, each `[rows, width]`, with their first token ids.
 struct Rank {
@@ -33,13 +29,13 @@ impl Batch {
         let rank = |ends: &Vec<i64>| Rank {
             chunks: ends
                 .windows(2)
-                .map(|w| (logits.narrow(1, w[0], w[1] - w[0]).contiguous(), w[0] as usize))
+                .map(|w| (upload(&logits.narrow(1, w[0], w[1] - w[0]).contiguous()), w[0] as usize))
                 .collect(),
             tops: zeros(&[rows], Kind::Double),
             sums: zeros(&[3, rows], Kind::Double),
         };
         let ranks = splits.iter().map(rank).collect();
-        Batch { rule, targets, ranks }
+        Batch { rule, targets: upload(&targets), ranks }
     }
 
     fn chunk<'a>(&'a self, logits: &'a Tensor, first: usize) -> Result<Chunk<'a>, KernelError> {
@@ -55,6 +51,7 @@ impl Batch {
     /// Scores as all ranks see them, and the gradient of all logits.
     fn run(&mut self, d_logp: &Tensor, d_entropy: &Tensor) -> Result<[Tensor; 3], KernelError> {
         let rows = d_logp.size()[0];
+        let [d_logp, d_entropy] = &[d_logp, d_entropy].map(upload);
         let mut ranks = std::mem::take(&mut self.ranks);
         for rank in &mut ranks {
             let tops = Out::of(&mut rank.tops)?;
@@ -62,7 +59,7 @@ impl Batch {
             let mut sums = Sums { tops, sums };
             for (i, (logits, first)) in rank.chunks.iter().enumerate() {
                 let mode = if i == 0 { FoldMode::First } else { FoldMode::Later };
-                sums.fold(&Host, &self.chunk(logits, *first)?, mode)?;
+                sums.fold(&machine(), &self.chunk(logits, *first)?, mode)?;
             }
         }
 
@@ -71,7 +68,7 @@ impl Batch {
         for rank in &mut ranks {
             let local_tops = Out::of(&mut rank.tops)?;
             let sums = Out::of(&mut rank.sums)?;
-            Sums { tops: local_tops, sums }.rescale(&Host, Span::of(&tops)?)?;
+            Sums { tops: local_tops, sums }.rescale(&machine(), Span::of(&tops)?)?;
         }
 
         let sums: Vec<&Tensor> = ranks.iter().map(|rank| &rank.sums).collect();
@@ -81,7 +78,7 @@ impl Batch {
 
         let mut logp = zeros(&[rows], Kind::Float);
         let mut entropy = zeros(&[rows], Kind::Float);
-        merged.scores(&Host, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?))?;
+        merged.scores(&machine(), Out::of(&mut logp)?, Some(Out::of(&mut entropy)?))?;
 
         let mut gradients = vec![];
         for (logits, first) in ranks.iter().flat_map(|rank| &rank.chunks) {
@@ -90,10 +87,10 @@ impl Batch {
             let d_logp = Span::of(d_logp)?;
             let d_entropy = Span::of(d_entropy)?;
             let d_entropy = Some(d_entropy);
-            merged.gradient(&Host, &chunk, d_logp, d_entropy, Out::of(&mut d_logits)?)?;
+            merged.gradient(&machine(), &chunk, d_logp, d_entropy, Out::of(&mut d_logits)?)?;
             gradients.push(d_logits);
         }
-        Ok([logp, entropy, Tensor::cat(&gradients, 1)])
+        Ok([&logp, &entropy, &Tensor::cat(&gradients, 1)].map(download))
     }
 }
 

@@ -3,17 +3,19 @@
 use std::ops::Range;
 
 use rlhf_checkpoint::routing::{RouterRule, Scoring};
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::{Dispatch, MoePath, Routes, StackedMatrices};
+use crate::cuda::test_device::{device, download, upload};
 use crate::nf4::Nf4;
 use crate::variant::trials::{assert_near, numbers};
 use crate::{KernelError, Variant};
 
 const PATHS: [MoePath; 4] = [MoePath::Loop, MoePath::SmallTiles, MoePath::LargeTiles, MoePath::Torch];
 
+/// A tensor in bf16 on the kernels' device.
 fn bf16(tensor: &Tensor) -> Tensor {
-    tensor.to_kind(Kind::BFloat16)
+    upload(&tensor.to_kind(Kind::BFloat16))
 }
 
 /// Two choices per token. All choose expert 1 and none chooses expert 2.
@@ -50,9 +52,9 @@ fn check(
     let d_matrices = einsum("tke,tk,to,ti->eoi", &[&chosen, &weights, &d_y, &x]).flatten(0, 1);
 
     let matrices = bf16(&matrices.flatten(0, 1));
-    let weights = weights.to_kind(Kind::Float);
+    let weights = upload(&weights.to_kind(Kind::Float));
     for &path in paths {
-        let dispatch = Dispatch::new(path, selected, local.clone())?;
+        let dispatch = Dispatch::new(path, &upload(selected), local.clone())?;
         let x = dispatch.permute(&bf16(&x))?;
         let d_y = dispatch.permute(&bf16(&d_y))?;
         let out = dispatch.forward(&x, &matrices, None)?;
@@ -64,7 +66,7 @@ fn check(
 
         let d_rows = dispatch.backward_input(&d_y, &matrices, None)?;
         assert_near(&dispatch.combine(&d_rows, None)?, &d_x, 1e-2);
-        let sums = initial_gradient.to_kind(Kind::Float);
+        let sums = upload(&initial_gradient.to_kind(Kind::Float));
         dispatch.backward_weights(&sums, &dispatch.scale(&x, &weights)?, &d_y)?;
         assert_near(&sums, &(&d_matrices + &initial_gradient), 1e-2);
     }
@@ -110,16 +112,19 @@ impl StackedMatrices for Quantised {
 
 #[test]
 fn grouped_gemm_on_nf4_is_bit_identical_to_dequantised() -> Result<(), KernelError> {
-    let dispatch = Dispatch::new(MoePath::SmallTiles, &choices(3, 4), 0..4)?;
+    let dispatch = Dispatch::new(MoePath::SmallTiles, &upload(&choices(3, 4)), 0..4)?;
     for columns in [0..64, 72..392] {
         let x = dispatch.permute(&bf16(&numbers(1, &[3, columns.len() as i64])))?;
-        let mut nf4 = Nf4::blank(4 * 70, columns, tch::Device::Cpu);
-        nf4.fill(&numbers(2, &[4 * 70, 400]));
-        let mut dense = Tensor::zeros(nf4.size(), (Kind::BFloat16, tch::Device::Cpu));
-        Variant::Cpu.expand(&nf4, &mut dense)?;
+        let [on_host, nf4] = [Device::Cpu, device()].map(|device| {
+            let mut nf4 = Nf4::blank(4 * 70, columns.clone(), device);
+            nf4.fill(&numbers(2, &[4 * 70, 400]));
+            nf4
+        });
+        let mut dense = Tensor::zeros(nf4.size(), (Kind::BFloat16, Device::Cpu));
+        Variant::Cpu.expand(&on_host, &mut dense)?;
 
         let ours = dispatch.forward(&x, &Quantised(nf4), None)?;
-        assert!(ours.equal(&dispatch.forward(&x, &dense, None)?));
+        assert!(ours.equal(&dispatch.forward(&x, &upload(&dense), None)?));
     }
     Ok(())
 }
@@ -127,8 +132,8 @@ fn grouped_gemm_on_nf4_is_bit_identical_to_dequantised() -> Result<(), KernelErr
 #[test]
 fn combine_rounds_once() -> Result<(), KernelError> {
     // In bf16, 256 + 1 is 256.
-    let weights = Tensor::from_slice(&[256f32, 1.0, 1.0]).view([1, 3]);
-    let selected = Tensor::from_slice(&[0i64, 1, 2]).view([1, 3]);
+    let weights = upload(&Tensor::from_slice(&[256f32, 1.0, 1.0]).view([1, 3]));
+    let selected = upload(&Tensor::from_slice(&[0i64, 1, 2]).view([1, 3]));
     for path in PATHS {
         let dispatch = Dispatch::new(path, &selected, 0..3)?;
         let rows = bf16(&Tensor::ones([3, 1], tch::kind::FLOAT_CPU));
@@ -153,16 +158,16 @@ fn routing_kernel_matches_libtorch() -> Result<(), KernelError> {
         let logits = ((&indices * 1.7).sin() * 2.0 + (&indices * 0.37).cos()).view([6, -1]);
         let bias: Vec<f32> = (0..experts).map(|e| (e as f32).sin() * 0.2).collect();
 
-        let ours = Routes::new(MoePath::SmallTiles, &rule, &bias, &logits)?;
+        let ours = Routes::new(MoePath::SmallTiles, &rule, &bias, &upload(&logits))?;
         let plain = Routes::new(MoePath::Loop, &rule, &bias, &logits.to_kind(Kind::Double))?;
-        assert!(ours.experts.equal(&plain.experts), "{rule:?}");
+        assert!(download(&ours.experts).equal(&plain.experts), "{rule:?}");
         assert_near(&ours.scores, &plain.scores, 1e-5);
         assert_near(&ours.top_scores, &plain.top_scores, 1e-5);
         assert_near(&ours.weights, &plain.weights, 1e-5);
 
         // Padding rows of a decode step hold anything.
         for value in [0.0, f64::NAN] {
-            let tied = Routes::new(MoePath::SmallTiles, &rule, &[], &logits.full_like(value))?;
+            let tied = Routes::new(MoePath::SmallTiles, &rule, &[], &upload(&logits.full_like(value)))?;
             let first = Vec::<i64>::try_from(tied.experts.get(0)).map_err(KernelError::backend)?;
             assert!(value.is_nan() || first == [0, 1, 2, 3], "{first:?}");
             assert!(first.iter().all(|e| (0..experts as i64).contains(e)));

@@ -286,12 +286,12 @@ mod tests {
 
         for columns in [0..4400, 0..300, 64..128, 72..1200, 75..226] {
             let expected = expected.narrow(1, columns.start as i64, columns.len() as i64);
-            let mut weights = Nf4::blank(5, columns, Device::Cpu);
-            weights.fill(&whole);
-            for (variant, kind, tolerance) in all() {
-                let mut ours = Tensor::zeros(weights.size(), (kind, Device::Cpu));
-                variant.expand(&weights, &mut ours)?;
-                assert_near(&ours, &expected, tolerance.max(1e-6));
+            for trial in all() {
+                let mut weights = Nf4::blank(5, columns.clone(), trial.device);
+                weights.fill(&whole);
+                let mut ours = Tensor::zeros(weights.size(), (trial.kind, trial.device));
+                trial.variant.expand(&weights, &mut ours)?;
+                assert_near(&ours, &expected, trial.tolerance.max(1e-6));
             }
         }
         Ok(())

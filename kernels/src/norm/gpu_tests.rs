@@ -1,19 +1,15 @@
-//! The CUDA source, emulated on the CPU, against the CPU's norms.
+//! The CUDA source against the CPU's norms.
 
 use proptest::prelude::*;
-use tch::{Device, Kind, Tensor};
+use tch::Kind;
 
 use super::gpu::*;
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{machine, randn, to_vec};
 use crate::cuda::{Out, Span};
 use crate::norm::layer_norm;
 use crate::norm::rms_norm;
 use crate::panel::Panels;
-
-fn numbers(tensor: &Tensor) -> Vec<f32> {
-    Vec::try_from(tensor.to_kind(Kind::Float).reshape([-1])).expect("numbers")
-}
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
@@ -24,7 +20,7 @@ proptest! {
         offset in prop::sample::select(vec![0f32, 1.0]), accumulate in any::<bool>(), half in any::<bool>(),
     ) {
         let (kind, tolerance) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 2e-5) };
-        let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
+        let random = |sizes: &[i64]| randn(sizes, kind);
         let x = (random(&[rows, width]) * 3.0 + 1.0).to_kind(kind);
         let weight = random(&[width]);
         let bias = random(&[width]);
@@ -41,14 +37,14 @@ proptest! {
             };
             let x = Span::of(&x)?;
             let y = Out::of(&mut ours)?;
-            if accumulate { norm.add(&Host, x, y) } else { norm.write(&Host, x, y) }
+            if accumulate { norm.add(&machine(), x, y) } else { norm.write(&machine(), x, y) }
         };
         run()?;
 
-        let panels = Panels::from_rows(&numbers(&x), width as usize);
+        let panels = Panels::from_rows(&to_vec(&x), width as usize);
         let mut normed = Panels::new(width as usize);
-        let scales = numbers(&(weight.to_kind(Kind::Float) + f64::from(offset)));
-        let bias = if biased { numbers(&bias) } else { vec![0.0; width as usize] };
+        let scales = to_vec(&(weight.to_kind(Kind::Float) + f64::from(offset)));
+        let bias = if biased { to_vec(&bias) } else { vec![0.0; width as usize] };
         if is_layer_norm {
             layer_norm(&panels, &scales, &bias, 1e-5, &mut normed);
         } else {
@@ -56,8 +52,8 @@ proptest! {
         }
 
         let rms_bias = bias.iter().cycle().map(|b| if is_layer_norm { 0.0 } else { *b });
-        let initial = numbers(&initial).into_iter().map(|y| if accumulate { y } else { 0.0 });
-        for (((ours, normed), rms_bias), initial) in numbers(&ours).iter().zip(normed.to_rows()).zip(rms_bias).zip(initial) {
+        let initial = to_vec(&initial).into_iter().map(|y| if accumulate { y } else { 0.0 });
+        for (((ours, normed), rms_bias), initial) in to_vec(&ours).iter().zip(normed.to_rows()).zip(rms_bias).zip(initial) {
             let expected = normed + rms_bias + initial;
             prop_assert!((ours - expected).abs() <= tolerance * (1.0 + expected.abs()), "{ours}, {expected}");
         }
@@ -66,10 +62,10 @@ proptest! {
 
 #[test]
 fn norm_gpu_refuses_partial_rows() -> Result<(), KernelError> {
-    let x = Tensor::ones([7], tch::kind::FLOAT_CPU);
-    let weight = Tensor::ones([3], tch::kind::FLOAT_CPU);
+    let x = randn(&[7], Kind::Float);
+    let weight = randn(&[3], Kind::Float);
     let norm = Norm { kind: NormKind::Rms, weight: Span::of(&weight)?, bias: None, offset: 0.0, eps: 1e-5 };
-    assert!(norm.write(&Host, Span::of(&x)?, Out::of(&mut x.copy())?).is_err());
+    assert!(norm.write(&machine(), Span::of(&x)?, Out::of(&mut x.copy())?).is_err());
     Ok(())
 }
 
@@ -78,18 +74,17 @@ fn write_sum_is_bit_identical_to_add_then_norm() -> Result<(), KernelError> {
     let dtypes = [(Kind::Float, Kind::Float), (Kind::BFloat16, Kind::BFloat16), (Kind::BFloat16, Kind::Float)];
     for (dtype, residual_dtype) in dtypes {
         for (kind, width) in [(NormKind::Rms, 2048), (NormKind::Rms, 7), (NormKind::Layer, 1031)] {
-            let random = |sizes: &[i64], dtype| Tensor::randn(sizes, tch::kind::FLOAT_CPU).to_kind(dtype);
-            let weight = random(&[width], dtype);
-            let branch = random(&[3, width], dtype);
-            let mut residual = random(&[3, width], residual_dtype);
+            let weight = randn(&[width], dtype);
+            let branch = randn(&[3, width], dtype);
+            let mut residual = randn(&[3, width], residual_dtype);
             let norm = Norm { kind, weight: Span::of(&weight)?, bias: None, offset: 0.0, eps: 1e-5 };
 
             let sum = &residual + &branch;
             let mut expected = branch.empty_like();
-            norm.write(&Host, Span::of(&sum)?, Out::of(&mut expected)?)?;
+            norm.write(&machine(), Span::of(&sum)?, Out::of(&mut expected)?)?;
 
             let mut fused = branch.empty_like();
-            norm.write_sum(&Host, Span::of(&branch)?, Out::of(&mut residual)?, Out::of(&mut fused)?)?;
+            norm.write_sum(&machine(), Span::of(&branch)?, Out::of(&mut residual)?, Out::of(&mut fused)?)?;
             assert!(residual.equal(&sum) && fused.equal(&expected), "{dtype:?} {residual_dtype:?} {width}");
         }
     }

@@ -196,12 +196,12 @@ mod tests {
                 let residual = numbers(5, &x.size());
                 (&y * &d_y).sum(None).backward();
 
-                for (variant, kind, tolerance) in all() {
-                    let cast = |t: &Tensor| t.detach().to_kind(kind).copy();
-                    assert_near(&variant.norm(&rule, &cast(&x), &cast(&weight), Some(&cast(&bias)))?, &y, tolerance);
-                    let mut d_x = cast(&residual);
-                    let sums = variant.norm_backward(&rule, &cast(&x), &cast(&weight), &cast(&d_y), &mut d_x)?;
-                    assert_near(&d_x, &(x.grad() + &residual), tolerance);
+                for trial in all() {
+                    let [input, scale, shift, d_out] = [&x, &weight, &bias, &d_y].map(|tensor| trial.input(tensor));
+                    assert_near(&trial.variant.norm(&rule, &input, &scale, Some(&shift))?, &y, trial.tolerance);
+                    let mut d_x = trial.input(&residual);
+                    let sums = trial.variant.norm_backward(&rule, &input, &scale, &d_out, &mut d_x)?;
+                    assert_near(&d_x, &(x.grad() + &residual), trial.tolerance);
                     assert_near(&sums, &Tensor::stack(&[weight.grad(), bias.grad()], 0), 1e-5);
                 }
             }

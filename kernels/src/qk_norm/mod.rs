@@ -177,7 +177,7 @@ impl QkNormRope<'_> {
 mod tests {
     use super::*;
     use crate::Variant;
-    use crate::cuda::host::Host;
+    use crate::cuda::test_device::{machine, upload};
     use crate::variant::trials::{assert_near, numbers};
 
     #[test]
@@ -201,7 +201,8 @@ mod tests {
             Variant::Reference.rotate(&mut y, [qk_heads, dim], &angles[0], &angles[1])?;
             (&y * d_y.view_as(&y)).sum(None).backward();
 
-            let to_bf16 = |t: &Tensor| t.detach().to_kind(Kind::BFloat16);
+            let to_bf16 = |t: &Tensor| upload(&t.to_kind(Kind::BFloat16));
+            let angles = angles.each_ref().map(upload);
             let fused = QkNormRope {
                 rule,
                 weights: [0, 1].map(|i| to_bf16(&weights.get(i))),
@@ -212,10 +213,10 @@ mod tests {
             let mut qkv = to_bf16(&x).view_as(&y);
             let mut d_qkv = to_bf16(&d_y).view_as(&y);
 
-            fused.forward(&Host, &mut qkv, Some(&mut unnormed))?;
+            fused.forward(&machine(), &mut qkv, Some(&mut unnormed))?;
             assert_near(&qkv, &y, 4e-3);
 
-            let d_weights = fused.backward(&Host, &mut d_qkv, &unnormed)?;
+            let d_weights = fused.backward(&machine(), &mut d_qkv, &unnormed)?;
             assert_near(&d_qkv, &x.grad().view_as(&y), 4e-3);
             assert_near(&d_weights, &weights.grad(), 1e-5);
         }

@@ -1,21 +1,17 @@
-//! The CUDA source, emulated on the CPU, against the CPU's QK norm and RoPE.
+//! The CUDA source against the CPU's QK norm and RoPE.
 
 use proptest::prelude::*;
-use tch::{Device, Kind, Tensor};
+use tch::{Kind, Tensor};
 
 use super::Rotary;
 use super::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable, SlotMapping};
 use crate::KernelError;
 use crate::attention::gpu::{CacheContents, KvTensors, PagedLayout};
 use crate::attention::{AttentionShape, Prefix, TokenSlot};
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{device, machine, randn, to_vec, upload, zeros};
 use crate::cuda::{Out, Span};
 use crate::norm::rms_norm_heads;
 use crate::panel::Panels;
-
-fn numbers(tensor: &Tensor) -> Vec<f32> {
-    Vec::try_from(tensor.to_kind(Kind::Float).reshape([-1])).expect("numbers")
-}
 
 /// Heads, KV heads and head size.
 const SHAPES: [(usize, usize, usize); 4] = [(4, 2, 16), (9, 3, 64), (2, 2, 40), (3, 1, 132)];
@@ -32,7 +28,7 @@ proptest! {
     ) {
         let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
         let (kind, tolerance) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 1e-5) };
-        let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
+        let random = |sizes: &[i64]| randn(sizes, kind);
         let steps = step_index + later_steps + 1;
         let capacities: Vec<usize> = rows.iter().map(|(len, _)| len + steps - 1).collect();
         let places: Vec<TokenSlot> = rows.iter().enumerate().map(|(slot, (len, prefix_len))| TokenSlot {
@@ -47,15 +43,15 @@ proptest! {
         let mut queries = random(&[count, (heads * dim) as i64]);
 
         let slots = PagedLayout::new(shape, step_index + later_steps + 1, &capacities)?;
-        let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
+        let empty = Tensor::full([slots.len() as i64], 7.0, (kind, device()));
         let keys = empty.copy();
         let values = empty;
         let mut run = || {
-            let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, kind, Device::Cpu)?;
+            let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, kind, device())?;
             layers.hold(vec![[&keys, &values].map(Tensor::shallow_clone)])?;
-            let mapping = SlotMapping::new(&slots, &places, steps, Device::Cpu)?;
-            let step = Tensor::from_slice(&[step_index as i64]);
-            let table = Tensor::from_slice(rotary.table());
+            let mapping = SlotMapping::new(&slots, &places, steps, device())?;
+            let step = upload(&Tensor::from_slice(&[step_index as i64]));
+            let table = upload(&Tensor::from_slice(rotary.table()));
             let norms = QkNormWeights {
                 queries: Span::of(&weights[0])?, keys: Span::of(&weights[1])?, offset: 1.0, eps: 1e-5,
             };
@@ -65,14 +61,14 @@ proptest! {
                 angles: (rotary_dim > 0).then_some(RopeTable { table: Span::of(&table)?, dim: rotary_dim }),
             };
             let output = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
-            mapping.store(&Host, Span::of(&step)?, &input, output)
+            mapping.store(&machine(), Span::of(&step)?, &input, output)
         };
         run()?;
 
         let width = (heads + 2 * kv_heads) * dim;
-        let mut panels = Panels::from_rows(&numbers(&qkv), width);
+        let mut panels = Panels::from_rows(&to_vec(&qkv), width);
         if normed {
-            let [q, k] = weights.map(|w| numbers(&(w.to_kind(Kind::Float) + 1.0)));
+            let [q, k] = weights.map(|w| to_vec(&(w.to_kind(Kind::Float) + 1.0)));
             rms_norm_heads(&mut panels, 0, heads, &q, 1e-5);
             rms_norm_heads(&mut panels, heads * dim, kv_heads, &k, 1e-5);
         }
@@ -80,9 +76,9 @@ proptest! {
         let near = |ours: &[f32], expected: &[f32]| {
             ours.iter().zip(expected).all(|(a, b)| (a - b).abs() <= tolerance * (1.0 + b.abs()))
         };
-        let queries = numbers(&queries);
-        let keys = numbers(&keys);
-        let values = numbers(&values);
+        let queries = to_vec(&queries);
+        let keys = to_vec(&keys);
+        let values = to_vec(&values);
         let mut written = vec![false; slots.len()];
         for (r, place) in places.iter().enumerate() {
             let mut row: Vec<f32> = panels.row(r).collect();
@@ -108,20 +104,20 @@ fn kv_store_refuses_unreserved_slots_and_short_rope_table() -> Result<(), Kernel
     let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 4 };
     let slots = PagedLayout::new(shape, 5, &[5])?;
     let place = |slot, len| TokenSlot { position: len, context: None, own: Prefix { slot, len } };
-    let mapping = |place, steps| SlotMapping::new(&slots, &[place], steps, Device::Cpu);
+    let mapping = |place, steps| SlotMapping::new(&slots, &[place], steps, device());
     assert!(mapping(place(0, 4), 3).is_err());
     assert!(mapping(place(0, 0), 1).is_err());
     assert!(mapping(place(1, 1), 1).is_err());
 
     let mapping = mapping(place(0, 4), 2)?;
-    let zeros = |len| Tensor::zeros([len], (Kind::Float, Device::Cpu));
+    let zeros = |len| zeros(&[len], Kind::Float);
     let qkv = zeros(12);
-    let step = Tensor::from_slice(&[0i64]);
+    let step = upload(&Tensor::from_slice(&[0i64]));
     let store = |positions| {
         let table = Rotary::new(&[1.0, 0.5], positions);
-        let table = Tensor::from_slice(table.table());
+        let table = upload(&Tensor::from_slice(table.table()));
         let mut queries = zeros(4);
-        let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, Device::Cpu)?;
+        let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, device())?;
         layers.hold(vec![[zeros(20), zeros(20)]])?;
         let input = QkvInput {
             qkv: Span::of(&qkv)?,
@@ -129,7 +125,7 @@ fn kv_store_refuses_unreserved_slots_and_short_rope_table() -> Result<(), Kernel
             angles: Some(RopeTable { table: Span::of(&table)?, dim: 4 }),
         };
         let output = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
-        mapping.store(&Host, Span::of(&step)?, &input, output)
+        mapping.store(&machine(), Span::of(&step)?, &input, output)
     };
 
     // The second step is at position 5, the sixth.

@@ -95,10 +95,11 @@ mod tests {
         real.copy_(&rotated.real());
         imaginary.copy_(&rotated.imag());
 
-        for (variant, kind, tolerance) in all() {
-            let mut ours = x.view([90, -1]).to_kind(kind).copy();
-            variant.rotate(&mut ours, [9, 40], &cos.to_kind(Kind::Float), &sin.to_kind(Kind::Float))?;
-            assert_near(&ours, &expected.view([90, -1]), tolerance);
+        for trial in all() {
+            let mut ours = trial.input(&x.view([90, -1]));
+            let [cos, sin] = [&cos, &sin].map(|table| table.to_kind(Kind::Float).to_device(trial.device));
+            trial.variant.rotate(&mut ours, [9, 40], &cos, &sin)?;
+            assert_near(&ours, &expected.view([90, -1]), trial.tolerance);
         }
         Ok(())
     }

@@ -1,12 +1,12 @@
-//! The CUDA source, emulated on the CPU, against the CPU sampler.
+//! The CUDA source against the CPU sampler.
 
 use proptest::prelude::*;
-use tch::{Device, Kind, Tensor};
+use tch::{Kind, Tensor};
 
 use super::gpu::{History, Logits, Requests, StepRequest, drawn};
 use super::{Draw, Rule, SampleError, Scratch, sample};
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{device, download, machine, upload, zeros};
 use crate::cuda::{Out, Span};
 use crate::philox::Stream;
 
@@ -22,18 +22,19 @@ fn run_kernel(
     requests: &[StepRequest],
 ) -> Result<Vec<Result<Draw, SampleError>>, KernelError> {
     let count = requests.len() as i64;
-    let logits = Tensor::from_slice(logits).to_kind(kind);
-    let step = Tensor::from_slice(&[i64::from(STEP)]);
+    let logits = upload(&Tensor::from_slice(logits).to_kind(kind));
+    let step = upload(&Tensor::from_slice(&[i64::from(STEP)]));
     let steps = i64::from(STEP) + 1;
-    let requests = Requests::new(requests, steps as usize, Device::Cpu)?;
-    let mut tokens = Tensor::zeros([count], (Kind::Int64, Device::Cpu));
-    let mut all_tokens = Tensor::full([steps, count], 99, (Kind::Int64, Device::Cpu));
-    let mut logps = Tensor::zeros([steps, count], (Kind::Float, Device::Cpu));
+    let requests = Requests::new(requests, steps as usize, device())?;
+    let mut tokens = zeros(&[count], Kind::Int64);
+    let mut all_tokens = Tensor::full([steps, count], 99, (Kind::Int64, device()));
+    let mut logps = zeros(&[steps, count], Kind::Float);
 
     let from = Logits { logits: Span::of(&logits)?, vocabulary, rule };
     let history = History { tokens: Out::of(&mut all_tokens)?, logps: Out::of(&mut logps)? };
-    requests.sample(&Host, Span::of(&step)?, &from, Out::of(&mut tokens)?, history)?;
+    requests.sample(&machine(), Span::of(&step)?, &from, Out::of(&mut tokens)?, history)?;
 
+    let [tokens, all_tokens, logps] = [&tokens, &all_tokens, &logps].map(download);
     let last = steps - 1;
     // An error code is not passed to the next step.
     assert_eq!(tokens, all_tokens.get(last).clamp_min(0));

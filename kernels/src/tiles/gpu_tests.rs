@@ -1,4 +1,4 @@
-//! The CUDA source, emulated on the CPU, against the CPU's copies.
+//! The CUDA source against the CPU's copies.
 
 use proptest::prelude::*;
 
@@ -6,16 +6,20 @@ use super::gpu::{Blend, Moves, Side};
 use super::tests::{KINDS, buffer, element_indices, tiles, values};
 use super::*;
 use crate::KernelError;
-use crate::cuda::host::Host;
+use crate::cuda::test_device::{device, download, machine, upload};
 use crate::cuda::{Out, Span};
 
-/// `move_tiles` by the kernel.
+/// `move_tiles` between tensors on the CPU, by the kernel.
 fn move_by_kernel(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), KernelError> {
     let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };
     let from_side = side(from, from_tiles);
     let to_side = side(to, to_tiles);
-    let moves = Moves::new(from.kind(), from_side, to_side, Device::Cpu)?;
-    moves.run(&Host, Span::of(from)?, Out::of(to)?)
+    let moves = Moves::new(from.kind(), from_side, to_side, device())?;
+
+    let mut target = upload(to);
+    moves.run(&machine(), Span::of(&upload(from))?, Out::of(&mut target)?)?;
+    to.copy_(&target);
+    Ok(())
 }
 
 proptest! {
@@ -59,23 +63,23 @@ proptest! {
         let count = element_indices(&tiles).len();
         let packed = Tensor::randn([count as i64], (Kind::Float, Device::Cpu)).to_kind(kind);
         let start = Tensor::randn([len], (Kind::Float, Device::Cpu));
-        let mut exact = start.copy();
-        let mut rounded = start.copy().to_kind(kind);
+        let mut exact = upload(&start);
+        let mut rounded = upload(&start.to_kind(kind));
 
         let whole = [Tile::whole(count)];
         let sides = (Side { len: count, tiles: &whole }, Side { len: len as usize, tiles: &tiles });
-        let blend = Blend::new(sides.0, sides.1, Device::Cpu)?;
+        let blend = Blend::new(sides.0, sides.1, device())?;
         let mut run = || {
             let exact = Out::of(&mut exact)?;
             let rounded = Out::of(&mut rounded)?;
-            blend.run(&Host, Span::of(&packed)?, rate, exact, Some(rounded))
+            blend.run(&machine(), Span::of(&upload(&packed))?, rate, exact, Some(rounded))
         };
         run()?;
 
         let mut toward = start.copy();
         unpack(&packed.to_kind(Kind::Float), &tiles, &mut toward)?;
         let expected = start.lerp(&toward, f64::from(rate));
-        prop_assert!(exact.allclose(&expected, 1e-6, 1e-6, false));
+        prop_assert!(download(&exact).allclose(&expected, 1e-6, 1e-6, false));
         prop_assert_eq!(values(&rounded), values(&exact.to_kind(kind)));
     }
 }
@@ -101,12 +105,12 @@ fn move_tiles_gpu_handles_rows_longer_than_a_block() -> Result<(), KernelError> 
 fn moves_refuses_mismatched_buffers() -> Result<(), KernelError> {
     let row = [Tile::whole(6)];
     let side = |len| Side { len, tiles: &row };
-    assert!(Moves::new(Kind::Float, side(5), side(6), Device::Cpu).is_err());
+    assert!(Moves::new(Kind::Float, side(5), side(6), device()).is_err());
 
-    let moves = Moves::new(Kind::Float, side(6), side(8), Device::Cpu)?;
-    let run = |from: &Tensor, mut to: Tensor| moves.run(&Host, Span::of(from)?, Out::of(&mut to)?);
-    let six = buffer(6, Kind::Float);
-    let eight = buffer(8, Kind::Float);
+    let moves = Moves::new(Kind::Float, side(6), side(8), device())?;
+    let run = |from: &Tensor, mut to: Tensor| moves.run(&machine(), Span::of(from)?, Out::of(&mut to)?);
+    let six = upload(&buffer(6, Kind::Float));
+    let eight = upload(&buffer(8, Kind::Float));
     assert_eq!(run(&six, eight.copy()), Ok(()));
     assert!(run(&eight, eight.copy()).is_err());
     assert!(run(&six, six.copy()).is_err());

@@ -2,9 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use rlhf_kernels::KernelError;
-use rlhf_kernels::activation::{self, Activation};
-use rlhf_kernels::cuda::{self, Gpu, Out};
-use rlhf_kernels::flash::{Sequences, efficient};
+use rlhf_kernels::cuda::{self, Gpu};
 use tch::{Device, Kind, Tensor};
 
 const GPU: Device = Device::Cuda(0);
@@ -166,44 +164,6 @@ fn stand_in_enforces_memory_limit() {
     assert!(megabyte().is_ok());
 }
 
-/// `1 / (1 + e^-x) · x`, as the kernel computes it.
-fn silu(gpu: &Gpu, x: &mut Tensor) -> Result<(), KernelError> {
-    activation::gpu::apply(gpu, Activation::Silu, Out::of(x)?)
-}
-
-#[test]
-fn cuda_graph_replays_operators_and_kernels() -> Result<(), KernelError> {
-    if !has_gpu(&[]) {
-        return Ok(());
-    }
-
-    let gpu = Gpu::open(0)?;
-    let weights = numbers(&[8, 8]);
-    let on_gpu = weights.to_device(GPU);
-    let mut x = Tensor::zeros([4, 8], (Kind::Float, GPU));
-    let mut y = Tensor::ones_like(&x);
-    let mut steps = Tensor::zeros([1], (Kind::Int64, GPU));
-
-    let (graph, ()) = gpu.capture::<_, KernelError>(|gpu| {
-        let _ = x.f_matmul_out(&y, &on_gpu).map_err(KernelError::backend)?;
-        silu(gpu, &mut y)?;
-        let _ = steps.g_add_scalar_(1);
-        Ok(())
-    })?;
-    // Capture runs nothing.
-    assert_eq!((steps.int64_value(&[0]), y.min().double_value(&[])), (0, 1.0));
-
-    for seed in 1..4 {
-        let input = numbers(&[4, 8]) * seed;
-        x.copy_(&input);
-        graph.launch()?;
-        let difference = y.to_device(Device::Cpu) - input.matmul(&weights).silu();
-        assert!(difference.abs().max().double_value(&[]) < 1e-5);
-    }
-    assert_eq!(steps.int64_value(&[0]), 3);
-    Ok(())
-}
-
 /// The ops of an MoE router, of sorting tokens by expert, and of token-wise functions. `x` is `[tokens, 8]`.
 fn routed(x: &Tensor) -> Tensor {
     let grouped = x.sigmoid().unflatten(1, [4, -1]);
@@ -323,111 +283,4 @@ fn stand_in_poisons_new_memory_and_varies_atomic_sums() {
     let first = sum();
     let second = sum();
     assert!(!first.equal(&second) && first.allclose(&second, 1e-4, 1e-4, false));
-}
-
-/// Reference for [`Sequences`] with materialised scores: the output and the gradients of queries, keys and values.
-fn attention(
-    lengths: &[(i64, i64)],
-    window: Option<usize>,
-    [grad, d_lse]: [&Tensor; 2],
-    inputs: [&Tensor; 3],
-) -> [Tensor; 5] {
-    let [q, k, v] = inputs.map(|x| x.to_kind(Kind::Float).set_requires_grad(true));
-    let mut row = 0;
-    let mut column = 0;
-    let mut out = vec![];
-    let mut lse = vec![];
-    for &(rows, columns) in lengths {
-        let group = q.size()[1] / k.size()[1];
-        let keys = |x: &Tensor| {
-            let part = x.narrow(0, column, columns);
-            part.repeat_interleave_self_int(group, 1, None).transpose(0, 1)
-        };
-        let full_mask = Tensor::ones([rows, columns], (Kind::Bool, Device::Cpu));
-        let mut mask = full_mask.tril(columns - rows);
-        if let Some(window) = window {
-            mask = mask.logical_and(&full_mask.triu(columns - rows - window as i64 + 1));
-        }
-
-        let queries = q.narrow(0, row, rows).transpose(0, 1);
-        let scores = queries.matmul(&keys(&k).transpose(1, 2)) * 0.3;
-        let scores = scores.masked_fill(&mask.logical_not(), f64::NEG_INFINITY);
-        out.push(scores.softmax(-1, Kind::Float).matmul(&keys(&v)).transpose(0, 1));
-        lse.push(scores.logsumexp(-1, false).tr());
-        (row, column) = (row + rows, column + columns);
-    }
-
-    let out = Tensor::cat(&out, 0);
-    let lse = Tensor::cat(&lse, 0);
-    ((&out * grad).sum(Kind::Float) + (&lse * d_lse).sum(Kind::Float)).backward();
-    [out, lse, q.grad(), k.grad(), v.grad()]
-}
-
-#[test]
-fn efficient_attention_keeps_bf16_for_aligned_heads() -> Result<(), KernelError> {
-    if !has_gpu(&[]) {
-        return Ok(());
-    }
-
-    let lengths = [(3, 7), (5, 5)];
-    for (dim, kind) in [(512, Kind::BFloat16), (12, Kind::Float)] {
-        let inputs = [8, 12, 12].map(|tokens| (numbers(&[tokens, 2, dim]) * 0.2).to_kind(Kind::BFloat16));
-        let grad = inputs[0].neg();
-        let sequences = efficient::Sequences::new(&lengths, 0.3, GPU);
-        let qkv = inputs.each_ref().map(|x| x.to_device(GPU));
-        let saved = sequences.forward(&qkv)?;
-        let [d_q, d_k, d_v] = sequences.backward(&grad.to_device(GPU), None, &qkv, &saved);
-        assert_eq!([saved.out().kind(), d_q.kind()], [kind; 2]);
-
-        let expected = attention(&lengths, None, [&grad, &Tensor::from(0f32)], inputs.each_ref());
-        for (actual, expected) in [saved.out(), sequences.lse(&saved), d_q, d_k, d_v].iter().zip(&expected) {
-            let error = (actual.to_device(Device::Cpu) - expected).norm() / expected.norm();
-            assert!(error.double_value(&[]) < 0.02, "{error} with heads of {dim}");
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn flash_attention_matches_masked_softmax() -> Result<(), KernelError> {
-    if !has_gpu(&[]) {
-        return Ok(());
-    }
-
-    let lengths = [(3, 7), (5, 5), (1, 4), (9, 9)];
-    let inputs =
-        [(18, 4), (25, 2), (25, 2)].map(|(tokens, heads)| numbers(&[tokens, heads, 8]).to_kind(Kind::BFloat16));
-    let grad = numbers(&[18, 4, 8]).neg();
-    for (window, d_lse) in [(None, None), (Some(3), None), (Some(3), Some(numbers(&[18, 4])))] {
-        let sequences = Sequences::new(&lengths, 0.3, window, GPU);
-        let [q, k, v] = inputs.each_ref().map(|x| x.to_device(GPU));
-        let saved = sequences.forward(&q, &k, &v)?;
-        let d_out = grad.to_kind(Kind::BFloat16).to_device(GPU);
-        let on_gpu = d_lse.as_ref().map(|d_lse| d_lse.to_device(GPU));
-        let [d_q, d_k, d_v] = sequences.backward(&d_out, on_gpu.as_ref(), [&q, &k, &v], &saved);
-
-        let d_lse = d_lse.unwrap_or_else(|| Tensor::from(0f32));
-        let expected = attention(&lengths, window, [&grad, &d_lse], inputs.each_ref());
-        for (actual, expected) in [&saved.out, &saved.lse(), &d_q, &d_k, &d_v].into_iter().zip(&expected) {
-            let difference = actual.to_device(Device::Cpu).to_kind(Kind::Float) - expected;
-            let difference = difference.abs().max().double_value(&[]);
-            assert!(difference < 0.02, "{difference} with window {window:?}");
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn pinned_tensors_share_no_page() -> Result<(), KernelError> {
-    if !has_gpu(&[]) {
-        return Ok(());
-    }
-
-    let gpu = rlhf_kernels::cuda::gpu(0)?;
-    let small = (0..8).map(|_| rlhf_kernels::cuda::Pinned::new(3, Kind::Float, &gpu));
-    for pinned in small.collect::<Result<Vec<_>, _>>()? {
-        let tensor = pinned.tensor();
-        assert_eq!((tensor.numel(), tensor.data_ptr().addr() % 4096), (3, 0));
-    }
-    Ok(())
 }
