@@ -36,7 +36,7 @@ def main() -> int:
     report = Report(bundle.folder / "cache/results.json", out, machine)
 
     with tempfile.TemporaryDirectory(prefix="rlhf-models-") as models:
-        commands = Commands(bundle, options.device, options.size, Path(models))
+        commands = Commands(bundle, options.device, options.size, Path(models), options.stage_seconds)
         slots = choose_slots(options.chosen, commands, options.jobs)
         results = run_slots(slots, Limits(options.seconds, options.stage_seconds), bundle.environment(), report)
 

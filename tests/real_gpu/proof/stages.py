@@ -23,6 +23,7 @@ class Commands:
     size: str
     # The folder in which timed jobs share their checkpoints.
     models: Path
+    stage_seconds: float
 
     def learning(self, model: str) -> Check:
         lacks_weights = model == "smollm2" and not (self.bundle.smollm2 / "model.safetensors").exists()
@@ -34,7 +35,8 @@ class Commands:
         )
 
     def layout(self, case: str) -> Check:
-        return Check(case, [*self.script("layouts.py"), case], quoted=rf"^{case} (agrees|FAILS)", obstacle=self.no_gpu)
+        command = [*self.script("layouts.py"), case, f"--seconds={self.stage_seconds}"]
+        return Check(case, command, quoted=rf"^{case} (agrees|FAILS)", obstacle=self.no_gpu)
 
     def doctor(self, name: str) -> Check:
         return Check(name, [*self.script("kernels.py"), *self.settings])
