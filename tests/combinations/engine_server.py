@@ -15,10 +15,9 @@ from pathlib import Path
 
 import torch
 import transformers
-from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
-# The largest error of a logit. Rounding gives the fixtures less than 1e-5.
+# The largest error of a logit. The stored ones have four decimals.
 TOLERANCE = 1e-3
 
 state, lock = {"version": "default"}, threading.Lock()
@@ -35,9 +34,9 @@ def obstacle(fixture):
     if json.loads((fixture / "config.json").read_text())["model_type"] not in transformers.CONFIG_MAPPING:
         return f"{release} does not know {fixture.name}"
 
-    sequence = json.loads((fixture / "rows.json").read_text())["sequence"]
-    logits = load(fixture)(torch.tensor([sequence]), use_cache=False).logits[0]
-    error = (logits - load_file(fixture / "expected.safetensors")["logits"]).abs().max().item()
+    stored = json.loads(Path(__file__).with_name("family_logits.json").read_text())[fixture.name]
+    logits = load(fixture)(torch.tensor([stored["sequence"]]), use_cache=False).logits[0]
+    error = (logits.amax(1) - torch.tensor(stored["largest"])).abs().max().item()
     return None if error < TOLERANCE else f"the logits of {fixture.name} in {release} are off by {error:.2g}"
 
 

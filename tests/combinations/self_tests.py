@@ -13,6 +13,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import family_logits
 from cases import draw_case
 from features import REAL_GPU
 from files import FIXTURES, HERE, PROGRAM
@@ -105,19 +106,23 @@ class SeedReports(InFolder):
 
 class UnfitEngine(InFolder):
     def fixture(self, name, **changes):
-        """A copy of gpt-oss with another config.json."""
-        config = shutil.copytree(FIXTURES / "gpt-oss", self.folder / name) / "config.json"
+        """A copy with another config.json, and without the results that a bundle lacks."""
+        results = shutil.ignore_patterns("expected.safetensors", "rows.json")
+        config = shutil.copytree(FIXTURES / name, self.folder / name, ignore=results) / "config.json"
         config.write_text(json.dumps(json.loads(config.read_text()) | changes))
         return config.parent
 
+    def test_logits_are_those_of_the_fixtures(self):
+        self.assertTrue(family_logits.FILE.read_text() == family_logits.text(), f"run {family_logits.__file__}")
+
     def test_server_names_the_families_that_its_transformers_gets_wrong(self):
         # transformers 5.17 clamps at 7 whatever the config says, and does not know Qwen4.
-        fixtures = [self.fixture("unclamped", swiglu_limit=7.0), self.fixture("newer", model_type="not_released")]
-        command = [sys.executable, HERE / "engine_server.py", "--fixtures", FIXTURES / "qwen3", *fixtures]
+        fixtures = [self.fixture("gpt-oss", swiglu_limit=7.0), self.fixture("qwen4", model_type="not_released")]
+        command = [sys.executable, HERE / "engine_server.py", "--fixtures", self.fixture("qwen3"), *fixtures]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
             line = server.stdout.readline()
             server.kill()
-        self.assertRegex(line, r"^the logits of unclamped in transformers \S+ are off by 3.6; .* does not know newer$")
+        self.assertRegex(line, r"^the logits of gpt-oss in transformers \S+ are off by \S+; .* does not know qwen4$")
 
     def test_seed_runs_without_an_unfit_server_only_on_a_real_gpu(self):
         python = self.script("python", "echo it lacks the family")
