@@ -58,7 +58,8 @@ impl Probes {
         ranks: &CallRanks,
     ) -> Result<rlhf_base::Result<()>> {
         let other_weights = |evidence: String| {
-            let help = "it reads another folder under the run directory's path, quantizes the weights, or was started with another model";
+            let help = "it reads another folder under the run directory's path, quantizes the weights, was started \
+                with another model, or is a release that ignores a key of this model's config.json";
             Ok(Err(server.fault(&format!("has different weights from `{version}`: {evidence}"), help)))
         };
         let vocab = ranks.model.shard.config.vocab;
