@@ -4,6 +4,7 @@ import json
 import math
 import random
 from collections.abc import Iterable
+from copy import deepcopy
 from pathlib import Path
 
 import torch
@@ -45,7 +46,8 @@ class RandomModel:
     """A model of transformers, which a case edits and then saves for rlhf."""
 
     def __init__(self, trial: Trial, config: Json, tiny_config: Json | None = None) -> None:
-        config = DEFAULT_CONFIG | config | trial.sized({}, TINY_CONFIG | (tiny_config or {}))
+        # transformers edits the nested `rope_parameters`.
+        config = deepcopy(DEFAULT_CONFIG) | config | trial.sized({}, TINY_CONFIG | (tiny_config or {}))
         self.token_count: int = config["vocab_size"] - VACANT_IDS
         self.random = random.Random(0)
 
