@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154  # whoever reads this file has set `root`
 # What `./rlhf` and `./test` share: find what is missing on this machine, say so, set it up.
 # Everything lives inside the checkout: .venv (Python packages), target (build), .cache (logs). Models are in the cache
-# of Hugging Face. With a Python for which torch has no wheel, libtorch is in rlhf's cache.
+# of Hugging Face. libtorch is that of the user's PyTorch, or in .venv, or in rlhf's cache: see setup/find_libtorch.py.
 #
 # LIBTORCH set by the user wins: the build links that libtorch. `./rlhf` then makes no .venv, nor does `./test`
 # if RLHF_PYTHON is set as well.
@@ -14,7 +14,7 @@ target="${CARGO_TARGET_DIR:-$root/target}"
 case "$target" in /*) ;; *) target="$root/$target" ;; esac
 requirements="$root/setup/requirements.txt"
 small_requirements="$root/setup/requirements-small.txt"
-sources=(Cargo.toml Cargo.lock lang stdlib kernels interpreter)
+sources=(.cargo Cargo.toml Cargo.lock setup/include lang stdlib kernels interpreter)
 user_libtorch="${LIBTORCH:-}"
 user_python="${RLHF_PYTHON:-}"
 
@@ -80,7 +80,7 @@ require() { # cargo | cxx | python …
                     say "missing: a C++ compiler"
                     say "  $(installs g++ gcc-c++ 'xcode-select --install')"
                 elif is_old_gcc "$compiler"; then
-                    say "missing: GCC 9 or newer; $compiler is too old for libtorch's headers"
+                    say "missing: GCC 11 or newer; $compiler is too old for libtorch's headers"
                     say "  load a newer one, as with \`module load gcc\`, or name it: export CXX=/path/to/g++"
                 else
                     continue
@@ -97,7 +97,7 @@ require() { # cargo | cxx | python …
 
 # Clang defines the macro of GCC too.
 is_old_gcc() { # compiler
-    local condition='#if defined(__GNUC__) && !defined(__clang__) && __GNUC__ < 9'
+    local condition='#if defined(__GNUC__) && !defined(__clang__) && __GNUC__ < 11'
     [[ "$(printf '%s\n' "$condition" is_old '#endif' | "$1" -E -x c++ - 2>/dev/null)" = *is_old* ]]
 }
 
@@ -138,9 +138,6 @@ find_python() {
     return 1
 }
 
-# Prints the build of libtorch for this machine's GPU: cu126, cu129, cu130, or small without one.
-libtorch_build() { "$base_python" -I "$root/interpreter/driver/src/hardware/probe_gpus.py" --build; }
-
 # A stamp holds the requirements that were installed. It is written last, so an interrupted set-up starts again where pip
 # left off.
 is_installed() { # environment, requirements
@@ -155,30 +152,56 @@ has_packages() { # small | whole
 
 # Sets LIBTORCH, installing no more than this machine needs to train.
 ensure_libtorch() {
-    export LIBTORCH="$user_libtorch"
-    if [ -n "$LIBTORCH" ]; then return; fi
-
-    # `./test` needs torch in .venv, and a libtorch in another folder would have the C++ compiled again.
-    local python="$venv/bin/python"
+    local python=python3 option='' found
     if has_packages small; then
-        :
+        python="$venv/bin/python"
     elif find_python; then
-        # The whole set has the build for CUDA 13. A job that needs another gets it in rlhf's cache.
-        if [ "$(libtorch_build)" = cu130 ]; then ensure_packages whole; else ensure_packages small; fi
-    elif python3 -c "$can_download_libtorch" 2>/dev/null; then
-        # This Python cannot make .venv: its version has no wheels, or it lacks ensurepip, as on Colab and Kaggle.
-        python=python3
-    else
+        # `./test` needs torch in .venv, and a libtorch in another folder would have the C++ compiled again.
+        python="$base_python" option=--or-packages
+    elif [ -z "$user_libtorch" ] && ! python3 -c "$can_download_libtorch" 2>/dev/null; then
+        # Colab's and Kaggle's Python cannot make .venv, since it lacks ensurepip, but it can download.
         require python
     fi
-    LIBTORCH="$("$python" -I "$root/setup/find_libtorch.py")" || exit 1
+
+    found="$(LIBTORCH="$user_libtorch" "$python" -I "$root/setup/find_libtorch.py" $option)" || exit 1
+    case "$found" in
+        small | whole)
+            ensure_packages "$found"
+            link_libtorch "$venv"/lib/python3.*/site-packages/torch ;;
+        *) link_libtorch "$found" ;;
+    esac
+}
+
+# Prints the folder of a release of libtorch in rlhf's cache. Each version has its own.
+download_libtorch() { # release, small | whole
+    python3 -I "$root/setup/find_libtorch.py" --download "$1" "$2"
+}
+
+# Sets LIBTORCH. cargo notices another folder there, but not a PyTorch that was replaced in its folder.
+link_libtorch() { # folder
+    export LIBTORCH="$1"
+    local header="${LIBTORCH_INCLUDE:-$1}/include/torch/headeronly/version.h" linked="$target/.libtorch-version"
+    if cmp -s "$header" "$linked"; then return; fi
+
+    if [ -f "$linked" ]; then
+        require cargo
+        cargo clean --quiet --profile quick --manifest-path "$root/Cargo.toml" --target-dir "$target" --package torch-sys
+        rm -f "$target/.quick-rlhf-rank"
+    fi
+    mkdir -p "$target"
+    cat "$header" >"$linked"
 }
 
 # Sets LIBTORCH, and RLHF_PYTHON to a Python that imports torch and transformers.
 ensure_python() {
     if [ -z "$user_libtorch" ] || [ -z "$user_python" ]; then ensure_packages whole; fi
     export RLHF_PYTHON="${user_python:-$venv/bin/python}"
-    ensure_libtorch
+    # The simulated GPUs need the whole set, whatever GPU this machine has.
+    if [ -n "$user_libtorch${RLHF_LIBTORCH_RELEASE:-}" ]; then
+        ensure_libtorch
+    else
+        link_libtorch "$venv"/lib/python3.*/site-packages/torch
+    fi
 }
 
 lock_descriptor_9='

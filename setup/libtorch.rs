@@ -18,7 +18,7 @@ pub fn compiler() -> cc::Build {
     let mut build = cc::Build::new();
     build
         .cpp(true)
-        .std("c++17")
+        .std("c++20")
         // Bridges only pass calls on.
         .opt_level(0)
         // libtorch's headers warn of themselves.

@@ -65,6 +65,9 @@ long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" 
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }
 long_targets() { if_reachable "NOT COMPILED: Rust's targets" tests/targets; }
 long_aarch64() { if_reachable "NOT COMPILED: Rust's targets" tests/aarch64/run "$rlhf"; }
+long_oldest_libtorch() { tests/older_libtorch 2.11; }
+long_libtorch_2_13() { tests/older_libtorch 2.13; }
+long_other_libtorch() { tests/older_libtorch --compile 2.12 2.14 2.15; }
 long_workflows() { tests/workflows; }
 long_audit() { if_reachable "NOT AUDITED: the advisories" tests/audit; }
 

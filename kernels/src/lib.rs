@@ -17,6 +17,7 @@ pub mod divergence;
 mod error;
 mod fast_path;
 pub mod flash;
+mod libtorch;
 pub mod linear;
 pub mod logp;
 mod math;
@@ -39,4 +40,5 @@ mod variant;
 
 pub use error::{KernelError, KernelErrorKind};
 pub use fast_path::FastPath;
+pub use libtorch::libtorch_release;
 pub use variant::Variant;

@@ -8,6 +8,7 @@
 #include <ATen/ops/empty.h>
 #include <ATen/ops/full.h>
 #include <ATen/ops/zeros.h>
+#include <torch/headeronly/version.h>
 #include <torch/library.h>
 
 #include "device.h"
@@ -120,14 +121,14 @@ template <auto Check> const char *const KERNEL = Check == check ? "flash_attenti
 
 using Five = std::tuple<Tensor, Tensor, Tensor, Tensor, Tensor>;
 
-template <auto Check>
+// `Later` are the optional arguments that releases after 2.11 have appended.
+template <auto Check, class... Later>
 Five forward(const Tensor &query, const Tensor &key, const Tensor &value, const std::optional<Tensor> &cumulative_q,
     const std::optional<Tensor> &cumulative_k, int64_t longest_q, int64_t longest_k, double dropout, bool causal, bool,
     std::optional<double> scale, std::optional<int64_t> left, std::optional<int64_t> right,
-    const std::optional<Tensor> &used, const std::optional<Tensor> &slopes, const std::optional<Tensor> &pages,
-    std::optional<int64_t> splits) {
+    const std::optional<Tensor> &used, const std::optional<Tensor> &slopes, Later... later) {
     Check(query, key, value, dropout);
-    TORCH_CHECK(!used && !slopes && !pages && !splits, "the stand-in GPU has no seqused_k, alibi_slopes, block_table or num_splits");
+    TORCH_CHECK(!used && !slopes && (!later && ...), "the stand-in GPU has no seqused_k, alibi_slopes, block_table or num_splits");
     const bool packed = cumulative_q.has_value();
     const Rule rule(query, causal, scale, left, right);
     const auto queries = packed ? ends(*cumulative_q, query, longest_q) : equal_ends(query);
@@ -154,12 +155,13 @@ Five forward(const Tensor &query, const Tensor &key, const Tensor &value, const 
         at::empty({0}, query.options())};
 }
 
-template <auto Check>
+template <auto Check, class... Later>
 std::tuple<Tensor, Tensor, Tensor> backward(const Tensor &gradient, const Tensor &query, const Tensor &key,
     const Tensor &value, const Tensor &result, const Tensor &logsumexp, const Tensor &cumulative_q,
     const Tensor &cumulative_k, int64_t longest_q, int64_t longest_k, double dropout, bool causal, const Tensor &,
-    const Tensor &, std::optional<double> scale, std::optional<int64_t> left, std::optional<int64_t> right) {
+    const Tensor &, std::optional<double> scale, std::optional<int64_t> left, std::optional<int64_t> right, Later... later) {
     Check(query, key, value, dropout);
+    TORCH_CHECK(((!later || !later->defined()) && ...), "the stand-in GPU has no grad_logsumexp");
     TORCH_CHECK(logsumexp.is_contiguous(), "a GPU reads logsumexp as if it were contiguous");
     const bool packed = cumulative_q.defined();
     const Rule rule(query, causal, scale, left, right);
@@ -218,7 +220,7 @@ std::tuple<Tensor, Tensor, Tensor, Tensor, c10::SymInt, c10::SymInt> efficient_f
     int64_t mask, bool, std::optional<double> scale, const std::optional<Tensor> &used, std::optional<int64_t> window) {
     TORCH_CHECK(!bias && !window && (mask == 0 || mask == CAUSAL_FROM_BOTTOM_RIGHT), "the stand-in GPU has a causal mask or none");
     const auto [out, sums, seed, offset, unused] = forward<check_efficient>(query.squeeze(0), key.squeeze(0), value.squeeze(0),
-        cumulative_q, cumulative_k, longest_q.value(), longest_k.value(), dropout, mask != 0, false, scale, {}, {}, used, {}, {}, {});
+        cumulative_q, cumulative_k, longest_q.value(), longest_k.value(), dropout, mask != 0, false, scale, {}, {}, used, {});
     const auto queries = ends(cumulative_q.value(), out, *longest_q);
     const Tensor lse = at::full({int64_t(queries.size()) - 1, out.size(1), (*longest_q + 31) / 32 * 32}, INFINITY, sums.options());
     const auto parts = unpadded(lse, queries);
@@ -242,8 +244,16 @@ std::tuple<Tensor, Tensor, Tensor, Tensor> efficient_backward(const Tensor &grad
 }
 
 TORCH_LIBRARY_IMPL(aten, CUDA, library) {
+#if TORCH_VERSION_MINOR >= 12
+    library.impl("_flash_attention_forward", forward<check, const std::optional<Tensor> &, std::optional<int64_t>>);
+#else
     library.impl("_flash_attention_forward", forward<check>);
+#endif
+#if TORCH_VERSION_MINOR >= 16
+    library.impl("_flash_attention_backward", backward<check, const std::optional<Tensor> &>);
+#else
     library.impl("_flash_attention_backward", backward<check>);
+#endif
     library.impl("_efficient_attention_forward", efficient_forward);
     library.impl("_efficient_attention_backward", efficient_backward);
 }

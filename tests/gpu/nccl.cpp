@@ -410,7 +410,7 @@ extern "C" {
 
 // The version in the torch wheel; tests/dry/versions.py compares them.
 Result ncclGetVersion(int *version) {
-    *version = 22907;
+    *version = 23203;
     return SUCCESS;
 }
 

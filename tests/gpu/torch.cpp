@@ -105,8 +105,10 @@ public:
         const std::lock_guard held(lock_);
         pools_.at(id).filter = nullptr;
     }
+#if TORCH_VERSION_MINOR >= 13
     void markCaptureBegin(c10::DeviceIndex) override { captures_++; }
     void markCaptureEnd(c10::DeviceIndex) override { captures_--; }
+#endif
     void releasePool(c10::DeviceIndex, c10::MempoolId_t id) override {
         const std::lock_guard held(lock_);
         pools_.at(id).references--;
@@ -142,7 +144,7 @@ private:
     std::atomic<int> captures_ = 0;
 
     c10::DataPtr from_pool(gpu::Stream *stream, size_t bytes) {
-        TORCH_CHECK(captures_ > 0, "the allocator was not told of this capture");
+        TORCH_CHECK(TORCH_VERSION_MINOR < 13 || captures_ > 0, "the allocator was not told of this capture");
         const std::lock_guard held(lock_);
         for (auto &[id, pool] : pools_) {
             if (!pool.filter || !pool.filter(reinterpret_cast<CUstream_st *>(stream))) continue;

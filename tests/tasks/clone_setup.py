@@ -11,7 +11,9 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPTS = ["interpreter/driver/src/launch/install_libtorch.py", "interpreter/driver/src/hardware/probe_gpus.py"]
+SCRIPTS = ["launch/install_libtorch.py", "launch/releases.json", "hardware/probe_gpus.py"]
+DRIVER = Path("interpreter/driver/src")
+HEADER = "include/torch/headeronly/version.h"
 # A Python that claims another version when it is asked with `-c`.
 DISGUISED_PYTHON = """#!/bin/sh
 if [ "$1" = -c ]; then exec {python} -c "import sys, venv, ensurepip; sys.version_info = {version}; $2"; fi
@@ -26,6 +28,7 @@ def write_empty_wheel(folder, name, version):
     info = f"{module}-{version}.dist-info"
     with zipfile.ZipFile(folder / f"{module}-{version}-py3-none-any.whl", "w") as wheel:
         wheel.writestr(f"{module}/lib/nothing", "")
+        wheel.writestr(f"{module}/{HEADER}", f'#define TORCH_VERSION "{version}"')
         wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr(f"{info}/RECORD", "")
@@ -36,8 +39,8 @@ class Libtorch(unittest.TestCase):
         self.clone = Path(self.enterContext(tempfile.TemporaryDirectory())).resolve()
         shutil.copytree(ROOT / "setup", self.clone / "setup")
         for script in SCRIPTS:
-            (self.clone / script).parent.mkdir(parents=True)
-            shutil.copy(ROOT / script, self.clone / script)
+            (self.clone / DRIVER / script).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / DRIVER / script, self.clone / DRIVER / script)
 
         wheels = self.clone / "wheels"
         wheels.mkdir()
@@ -73,6 +76,60 @@ class Libtorch(unittest.TestCase):
         self.assertEqual(process.returncode, 0, process.stderr)
         self.assertTrue(Path(process.stdout).is_relative_to(self.clone / folder), process.stdout)
         self.assertTrue(Path(process.stdout, "lib").is_dir())
+
+    def have_torch(self, version):
+        release = re.match(r"[0-9.]+", version)[0]
+        torch = self.clone / "users/torch"
+        (torch / HEADER).parent.mkdir(parents=True, exist_ok=True)
+        (torch / "lib").mkdir(exist_ok=True)
+        (torch / "__init__.py").touch()
+        (torch / "version.py").write_text(f"__version__ = '{version}'")
+        (torch / HEADER).write_text(f'#define TORCH_VERSION "{release}"')
+        self.environment["PYTHONPATH"] = str(torch.parent)
+
+    def have_mock_cargo(self):
+        (self.clone / "bin/cargo").write_text('#!/bin/sh\necho "$@" >>cargo.log\n')
+        (self.clone / "bin/cargo").chmod(0o755)
+
+    def test_installed_torch_is_linked_without_a_download(self):
+        self.have_only_python((3, 12))
+        self.have_torch("2.11.0+cu130")
+        self.assert_finds_libtorch_in("users")
+        self.assertFalse((self.clone / ".venv").exists() or (self.clone / ".cache/rlhf").exists())
+
+    def test_replaced_torch_has_the_bindings_compiled_again(self):
+        self.have_only_python((3, 12))
+        self.have_mock_cargo()
+        for version, is_cleaned in [("2.11.0", False), ("2.11.0", False), ("2.13.0", True)]:
+            self.have_torch(version)
+            self.assert_finds_libtorch_in("users")
+            self.assertEqual((self.clone / "cargo.log").exists(), is_cleaned)
+        self.assertRegex((self.clone / "cargo.log").read_text(), "^clean .* torch-sys")
+
+    def test_unknown_release_and_prerelease_are_passed_over(self):
+        self.have_only_python((3, 15))
+        for version in ["2.10.0", "2.99.0", "2.13.0a0+eb65b36914.nv26.02"]:
+            self.have_torch(version)
+            self.assert_finds_libtorch_in(".cache/rlhf")
+
+    def test_named_unknown_release_is_refused_before_the_build(self):
+        self.have_only_python((3, 12))
+        self.have_torch("2.99.0")
+        for name, value in [("RLHF_LIBTORCH_RELEASE", "2.99"), ("LIBTORCH", str(self.clone / "users/torch"))]:
+            self.environment[name] = value
+            refusal = self.call("ensure_libtorch")
+            self.assertEqual(refusal.returncode, 1)
+            self.assertIn(f"rlhf builds against libtorch 2.11 to 2.16, and {name}={value}", refusal.stderr)
+
+    def test_driver_for_cuda_12_gets_the_newest_release_that_supports_it(self):
+        self.have_only_python((3, 12))
+        self.have_mock_cargo()
+        self.have_torch("2.16.0+cu132")
+        self.environment |= {"LD_LIBRARY_PATH": os.environ["PROBED_DRIVER"], "RLHF_DRY_DRIVER": "12080"}
+        for capability, version in [("90", "2.14.1"), ("120", "2.13.0")]:
+            write_empty_wheel(self.clone / "wheels", "torch", version)
+            self.environment["RLHF_DRY_CAPABILITY"] = capability
+            self.assert_finds_libtorch_in(f".cache/rlhf/libtorch/{version}")
 
     def test_supported_python_gets_it_in_the_checkout(self):
         self.have_only_python((3, 12))
@@ -111,13 +168,13 @@ class Libtorch(unittest.TestCase):
         self.have_only_python((3, 12))
         self.assert_finds_libtorch_in(".venv")
 
-    def test_gcc_before_9_is_named_before_the_build(self):
-        for major, is_refused in [(8, True), (9, False)]:
+    def test_gcc_before_11_is_named_before_the_build(self):
+        for major, is_refused in [(10, True), (11, False)]:
             compiler = self.clone / f"g++-{major}"
             compiler.write_text(f'#!/bin/sh\nexec c++ -U__clang__ -U__GNUC__ -D__GNUC__={major} "$@"\n')
             compiler.chmod(0o755)
             process = self.call(f"LIBTORCH=; CXX={compiler} require cxx")
-            self.assertEqual(("GCC 9 or newer" in process.stderr, process.returncode), (is_refused, int(is_refused)))
+            self.assertEqual(("GCC 11 or newer" in process.stderr, process.returncode), (is_refused, int(is_refused)))
 
     def test_python_that_is_too_old_is_refused(self):
         self.have_only_python((3, 9))

@@ -9,6 +9,7 @@
 #include <torch/csrc/distributed/c10d/GroupRegistry.hpp>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <torch/csrc/distributed/c10d/symm_mem/SymmetricMemory.hpp>
+#include <torch/headeronly/version.h>
 
 #include "bridge.h"
 
@@ -18,7 +19,7 @@ namespace {
 namespace symm_mem = c10d::symmetric_memory;
 
 // The store of one rendezvous. libtorch's keys are `NAME/ROUND/RANK`, or `NAME/ROUND` for a barrier, where a process counts the
-// rounds of all its groups together (`StoreExchange`, torch 2.13). Members that were in different numbers of groups before would
+// rounds of all its groups together (`StoreExchange`, before 2.15). Members that were in different numbers of groups before would
 // wait for each other forever, so this store counts from the first round that it sees.
 class RendezvousStore final : public c10d::PrefixStore {
  public:
@@ -28,6 +29,17 @@ class RendezvousStore final : public c10d::PrefixStore {
     PrefixStore::set(renumbered(key), value);
   }
 
+#if TORCH_VERSION_MINOR < 13
+  std::vector<uint8_t> get(const std::string& key) override {
+    return PrefixStore::get(renumbered(key));
+  }
+
+  void wait(const std::vector<std::string>& keys) override {
+    for (const auto& key : keys) {
+      PrefixStore::wait({renumbered(key)});
+    }
+  }
+#else
   std::vector<std::vector<uint8_t>> multiGet(const std::vector<std::string>& keys) override {
     std::vector<std::string> own_keys;
     for (const auto& key : keys) {
@@ -40,6 +52,7 @@ class RendezvousStore final : public c10d::PrefixStore {
   void barrier(const std::string& key, int64_t size, const std::chrono::milliseconds&) override {
     store_->barrier(joinKey(renumbered(key)), size, getTimeout());
   }
+#endif
 
  private:
   std::optional<uint64_t> first_round_;

@@ -11,7 +11,7 @@ use url::Url;
 use crate::Result;
 use crate::hardware::gpus;
 use crate::launch::nccl::{self, VLLM_NCCL};
-use crate::launch::{Libtorch, Target};
+use crate::launch::{Libtorch, Target, supported_releases};
 use crate::shell::quoted;
 
 /// Values that vLLM's `--max-lora-rank` takes.
@@ -200,5 +200,5 @@ fn max_logprobs(counts: impl Iterator<Item = usize>) -> Option<String> {
 fn libraries_of_ranks() -> Option<Vec<PathBuf>> {
     let gpus = gpus::all();
     let target = if gpus.is_empty() { Target::RemoteGpus } else { Target::Gpus(gpus) };
-    Some(Libtorch::installed(&target).ok()??.libraries())
+    Some(Libtorch::installed(&target, &supported_releases()).ok()??.libraries())
 }

@@ -9,7 +9,7 @@
 #include <c10/core/CachingDeviceAllocator.h>
 #include <torch/headeronly/version.h>
 
-static_assert(TORCH_VERSION_MAJOR == 2 && TORCH_VERSION_MINOR == 13, "compare this class with libtorch's CUDAAllocator");
+static_assert(TORCH_VERSION_MAJOR == 2 && TORCH_VERSION_MINOR <= 16, "compare this class with libtorch's CUDAAllocator");
 
 struct CUstream_st;
 
@@ -33,8 +33,18 @@ struct CachingAllocator : c10::DeviceAllocator {
     virtual void beginAllocateToPool(c10::DeviceIndex, c10::MempoolId_t, std::function<bool(CUstream_st *)> filter) = 0;
     virtual void endAllocateToPool(c10::DeviceIndex, c10::MempoolId_t) = 0;
     // Between these two calls, the allocator neither queries events nor frees memory, which would end a capture.
+#if TORCH_VERSION_MINOR >= 13
     virtual void markCaptureBegin(c10::DeviceIndex) = 0;
     virtual void markCaptureEnd(c10::DeviceIndex) = 0;
+#else
+    // The two functions above imply them.
+    void markCaptureBegin(c10::DeviceIndex) {}
+    void markCaptureEnd(c10::DeviceIndex) {}
+#endif
+#if TORCH_VERSION_MINOR >= 16
+    // A placeholder.
+    virtual void isCaptureContext() {}
+#endif
     // Drops a reference. A pool without any cannot be used again, and `emptyCache` frees its unused blocks.
     virtual void releasePool(c10::DeviceIndex, c10::MempoolId_t) = 0;
 };

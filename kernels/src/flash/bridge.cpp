@@ -5,7 +5,7 @@
 
 #include <ATen/core/Tensor.h>
 #include <ATen/ops/_efficient_attention_forward_ops.h>
-#include <ATen/ops/_flash_attention_forward_ops.h>
+#include <ATen/ops/_flash_attention_forward.h>
 
 namespace {
 
@@ -33,10 +33,9 @@ extern "C" int rlhf_kernels_flash_forward(const at::Tensor *const *in, int64_t l
     return call(out, why, capacity, [&] {
         const std::optional<c10::SymInt> before = window > 0 ? std::optional<c10::SymInt>(window - 1) : std::nullopt;
         const std::optional<c10::SymInt> after = window > 0 ? std::optional<c10::SymInt>(0) : std::nullopt;
-        return at::_ops::_flash_attention_forward::call(
+        return at::_flash_attention_forward_symint(
             *in[0], *in[1], *in[2], *in[3], *in[4], longest_query, longest_key, 0.0, is_causal,
-            /*return_debug_mask=*/false, scale, before, after, /*seqused_k=*/std::nullopt, /*alibi_slopes=*/std::nullopt,
-            /*block_table=*/std::nullopt, /*num_splits=*/std::nullopt);
+            /*return_debug_mask=*/false, scale, before, after);
     });
 }
 

@@ -155,7 +155,7 @@ impl Sequences {
     ///
     /// `d_lse`, `[queries, heads]`, is the gradient of [`Saved::lse`]. Where a head's `grad` is 0, it must be 0 too.
     ///
-    /// FlashAttention has no argument for `d_lse`. It computes the scores' gradient as `dS = P ∘ (dP − D)`, where P are
+    /// Before libtorch 2.16, FlashAttention has no argument for `d_lse`. It computes the scores' gradient as `dS = P ∘ (dP − D)`, where P are
     /// the probabilities and `D = grad · out`, and including `d_lse` means subtracting it from D. Since the kernel
     /// reads `out` only for D, it is given an output that is shifted along `grad` by just that much.
     pub fn backward(
@@ -185,6 +185,7 @@ impl Sequences {
             self.scale,
             window,
             window.map(|_| 0),
+            None::<Tensor>,
         );
         [d_q, d_k, d_v]
     }

@@ -185,7 +185,7 @@ fn doctor_without_a_gpu_checks_the_cpu() {
     let output = command.env("CUDA_VISIBLE_DEVICES", "").output().unwrap();
     let out = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{out}");
-    for expected in ["torch 2.13", "For a run on GPUs: ", "| cpu_decode ", "| flash_attention ", "checks passed"] {
+    for expected in ["torch 2.", "For a run on GPUs: ", "| cpu_decode ", "| flash_attention ", "checks passed"] {
         assert!(out.contains(expected), "{expected}: {out}");
     }
 }

@@ -32,6 +32,7 @@ mod iteration_overlap;
 mod kept_checkpoints;
 mod launch_order;
 mod library;
+mod libtorch;
 mod looking;
 mod lost_input;
 mod methods;

@@ -237,7 +237,7 @@ fn collect(folder: &Path, files: &mut Vec<(String, String)>) {
 }
 
 /// The lines of code under `folder` that contain one of `words`, as `path:line: word`.
-fn find_uses(folder: &str, words: &[&str]) -> Vec<String> {
+pub fn find_uses(folder: &str, words: &[&str]) -> Vec<String> {
     let sources = sources();
     let files = sources.iter().filter(|(path, _)| path.starts_with(folder));
     assert!(files.clone().next().is_some(), "{folder} has no sources");

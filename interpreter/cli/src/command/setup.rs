@@ -1,7 +1,7 @@
 //! `rlhf setup`: fills the caches for machines that cannot download.
 
 use rlhf_driver::hardware::gpus;
-use rlhf_driver::launch::{Libtorch, Target};
+use rlhf_driver::launch::{self, Libtorch, Target};
 use rlhf_driver::{Result, run};
 
 use crate::args::Setup;
@@ -9,13 +9,14 @@ use crate::{output, progress, words};
 
 /// Downloads the program's inputs, if there is a program, and a libtorch for the stated GPUs or else for this machine.
 pub fn setup(args: &Setup) -> Result<u8> {
+    let releases = launch::supported_releases();
     let build = match &args.cuda {
-        Some(cuda) => gpus::build_for(cuda, &args.capability)?,
+        Some(cuda) => launch::build_for(&releases, cuda, &args.capability)?,
         None if gpus::all().is_empty() => {
             output::err(&format!("{}; `--cuda VERSION` prepares for the GPUs of other machines\n", gpus::why_none()));
-            Target::Cpu.best_build()?
+            Target::Cpu.best_build(&releases)?
         }
-        None => Target::Gpus(gpus::all()).best_build()?,
+        None => Target::Gpus(gpus::all()).best_build(&releases)?,
     };
 
     if !args.words.is_empty() || !args.params.files.is_empty() {
@@ -24,8 +25,8 @@ pub fn setup(args: &Setup) -> Result<u8> {
         output::out(&format!("the models and datasets of `{}` are on this machine\n", program.name));
     }
 
-    let torch = Libtorch::download(&build)?;
-    output::out(&format!("libtorch ({build}) is in {}\n", torch.folder.display()));
+    let torch = Libtorch::download(build)?;
+    output::out(&format!("{build} is in {}\n", torch.folder.display()));
     if rlhf_base::disk::path_from_env("LIBTORCH").is_some() {
         output::err("LIBTORCH is set and takes precedence; unset it to use this copy\n");
     }

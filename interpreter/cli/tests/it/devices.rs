@@ -1,4 +1,4 @@
-//! The choice of a job's device and libtorch, with a mock driver, a mock package index and a script in the place of a rank.
+//! The choice of a job's device, with a mock driver and a script in the place of a rank.
 #![cfg(target_os = "linux")]
 
 use std::process::Command;
@@ -18,11 +18,11 @@ echo '{"event":"done","iteration":3,"stopped":false,"peak_memory":1}'
 
 pub type Variables<'a> = &'a [(&'a str, &'a str)];
 
-const NO_GPU: (&str, &str) = ("RLHF_DRY_GPUS", "0");
-const OLD_DRIVER: (&str, &str) = ("RLHF_DRY_DRIVER", "12040");
-const OFFLINE: (&str, &str) = ("PIP_NO_INDEX", "1");
+pub const NO_GPU: (&str, &str) = ("RLHF_DRY_GPUS", "0");
+pub const OLD_DRIVER: (&str, &str) = ("RLHF_DRY_DRIVER", "12040");
+pub const OFFLINE: (&str, &str) = ("PIP_NO_INDEX", "1");
 /// Leaves the choice of libtorch to rlhf.
-const SEARCH: (&str, &str) = ("LIBTORCH", "");
+pub const SEARCH: (&str, &str) = ("LIBTORCH", "");
 
 /// A machine with one H100, unless variables say otherwise.
 pub struct Machine(pub Scene);
@@ -47,15 +47,16 @@ impl Machine {
         machine
     }
 
-    fn with_index() -> Machine {
+    pub fn with_index() -> Machine {
         let machine = Machine::new();
-        let script = include_str!("mock_index.py");
-        assert!(Command::new("python3").args(["-c", script]).arg(machine.0.path("index")).status().unwrap().success());
+        let paths = [machine.0.path("index"), root().join("interpreter/driver/src/launch/releases.json")];
+        let status = Command::new("python3").args(["-c", include_str!("mock_index.py")]).args(paths).status();
+        assert!(status.unwrap().success());
         machine
     }
 
     /// Puts a torch into a folder of packages, with these libraries of the index.
-    fn install(&self, packages: &str, version: &str, libraries: &[&str]) {
+    pub fn install(&self, packages: &str, version: &str, libraries: &[&str]) {
         self.0.write(&format!("{packages}/torch/version.py"), &format!("__version__ = '{version}'"));
         self.0.write(&format!("{packages}/torch/lib/libtorch_cpu.so"), "");
         for name in libraries {
@@ -334,103 +335,4 @@ fn memory_of_mig_and_gb10_is_known_without_nvml() {
     assert!(!machine.job("run")["reduced_sizes"].is_null());
     // The host has that much available.
     assert_contains(&card("0", "121"), "of 3.15 GB");
-}
-
-#[test]
-fn chosen_cuda_builds_follow_the_support_matrix_of_pytorch() {
-    const TABLE: &str = "
-from probe_gpus import Version, choose_builds
-for cuda, capability, machine, expected in [
-    ((13, 2), (9, 0), 'x86_64', 'cu130 cu132 cu126 cu129'),
-    ((13, 0), (7, 5), 'x86_64', 'cu130 cu126 cu129 cu132'),
-    ((13, 0), (7, 0), 'x86_64', 'cu126'),
-    ((13, 0), (6, 0), 'x86_64', 'cu126'),
-    ((12, 0), (8, 9), 'x86_64', 'cu126 cu129'),
-    ((12, 9), (9, 0), 'x86_64', 'cu126 cu129'),
-    ((12, 8), (12, 0), 'x86_64', 'cu129'),
-    ((13, 0), (12, 0), 'x86_64', 'cu130 cu129 cu132'),
-    ((11, 8), (8, 0), 'x86_64', ''),
-    ((12, 4), (3, 7), 'x86_64', ''),
-    ((12, 6), (9, 0), 'aarch64', 'cu126 cu129'),
-    ((13, 0), (7, 5), 'aarch64', ''),
-]:
-    builds, obstacles = choose_builds(Version(*cuda), Version(*capability), machine)
-    assert builds == expected.split() and len(builds) + len(obstacles) == 4, (cuda, capability, builds)
-";
-    let folder = root().join("interpreter/driver/src/hardware");
-    assert!(Command::new("python3").args(["-B", "-c", TABLE]).current_dir(folder).status().unwrap().success());
-}
-
-#[test]
-fn slow_libtorch_search_skips_an_unsuitable_installed_torch() {
-    let machine = Machine::with_index();
-    let whole = ["libtorch_cuda.so", "libmock_cublas.so"];
-    machine.install("cache/libtorch/2.13.0/cu126", "2.13.0+cu126", &whole);
-
-    for (version, libraries, device, taken) in [
-        ("2.13.0+cpu", &whole[..0], "cpu", "users"),
-        ("2.13.0+cpu", &whole[..0], "cuda", "cu126"),
-        ("2.13.0+cu126", &whole[..1], "cuda", "cu126"),
-        ("2.13.0a0+eb65b36914.nv26.02", &whole, "cpu", "cu126"),
-        ("2.13.0+cu130", &whole, "cuda", "cu126"),
-        ("2.13.0+cu126", &whole, "cuda", "users"),
-    ] {
-        machine.install("users", version, libraries);
-        machine.run(&format!("--device {device}"), &[SEARCH, OLD_DRIVER, OFFLINE], device);
-        machine.assert_rank_had(&format!("{taken}/torch/lib"));
-    }
-}
-
-#[test]
-fn slow_download_suits_the_driver_and_the_gpu() {
-    let blackwell = [("RLHF_DRY_DRIVER", "12080"), ("RLHF_DRY_CAPABILITY", "120")];
-    for (card, build) in
-        [(&[OLD_DRIVER][..], "cu126"), (&[("RLHF_DRY_CAPABILITY", "70")], "cu126"), (&blackwell, "cu129")]
-    {
-        let machine = Machine::with_index();
-        machine.run("", &[card, &[SEARCH]].concat(), "cuda");
-        machine.assert_rank_had(&format!("{build}/nvidia/cublas/lib"));
-        assert_contains(&machine.0.read(&format!("cache/libtorch/2.13.0/{build}/torch/version.py")), build);
-    }
-}
-
-#[test]
-fn slow_launch_gets_a_libtorch_for_gpus_before_it_submits() {
-    const LAUNCH: &str = "launch slurm sums.rlhf --gpus 8";
-    let machine = Machine::with_index();
-    machine.run("", &[SEARCH, NO_GPU], "cpu");
-
-    // The login node's small libtorch is refused with the loader's reason, whether it is named or found.
-    let small = ("LIBTORCH", "cache/libtorch/2.13.0/small/torch");
-    assert_contains(&machine.rlhf(LAUNCH, &[small, NO_GPU], 1), "libmock_cublas.so: cannot open");
-    assert_contains(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU, OFFLINE], 1), "libmock_cublas.so: cannot open");
-    assert_contains(
-        &machine.rlhf(&format!("{LAUNCH} --print"), &[SEARCH, NO_GPU], 0),
-        "the nodes will download libtorch",
-    );
-    assert!(!machine.0.exists("submitted"));
-    assert_contains(&machine.run("", &[SEARCH, OFFLINE], "cpu"), "could not be downloaded");
-
-    assert_contains(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU], 0), "libtorch 2.13.0+cu130 is ready");
-    assert!(!machine.0.read("submitted").contains("LIBTORCH"));
-    machine.run("--device cuda", &[SEARCH, OFFLINE], "cuda");
-    machine.assert_rank_had("cu130/torch/lib");
-}
-
-#[test]
-fn slow_setup_prepares_an_offline_cluster() {
-    let machine = Machine::with_index();
-    assert_contains(&machine.rlhf("setup --cuda 550.54", &[], 2), "expected MAJOR.MINOR");
-    assert_contains(&machine.rlhf("setup --cuda 11.8", &[], 2), "needs driver 525");
-
-    let failure = machine.rlhf("setup --cuda 12.4", &[OFFLINE], 1);
-    assert!(failure.contains("cu126, from RLHF_TORCH_INDEX") && !failure.contains("rlhf setup"), "{failure}");
-
-    assert_contains(&machine.rlhf("setup sums.rlhf --cuda 12.4", &[SEARCH, NO_GPU], 0), "libtorch (cu126) is in");
-    assert_contains(
-        &machine.rlhf("launch slurm sums.rlhf --gpus 8", &[SEARCH, NO_GPU, OFFLINE], 0),
-        "2.13.0+cu126 is ready",
-    );
-    machine.run("--device cuda", &[SEARCH, OLD_DRIVER, OFFLINE], "cuda");
-    machine.assert_rank_had("cu126/torch/lib");
 }

@@ -127,7 +127,7 @@ fn setup_downloads_the_model_and_the_dataset_of_an_offline_run() {
         ("org/small/model.safetensors", "the weights"),
         ("org/small/tokenizer.json", &scene.read("model/tokenizer.json")),
     ]);
-    scene.write(&format!("cache/libtorch/2.13.0/small/torch/lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX), "");
+    scene.write(&format!("cache/libtorch/2.16.0/small/torch/lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX), "");
 
     let setup = ran(online(&scene, &hub, &["setup", "sums.rlhf", "base=org/small"]).env("CUDA_VISIBLE_DEVICES", ""));
     assert_eq!(setup.code, 0, "{}", setup.err);

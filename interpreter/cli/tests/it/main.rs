@@ -5,6 +5,7 @@ mod devices;
 mod dtypes;
 mod hub;
 mod launch;
+mod libtorch;
 mod machines;
 mod mock_hub;
 mod params;

@@ -1,9 +1,10 @@
-"""Writes two package indexes with tiny wheels of torch: mock_index.py OUT.
+"""Writes two package indexes with tiny wheels of torch: mock_index.py OUT RELEASES.
 
-`OUT/default` has the build for CUDA 13, and `OUT/pytorch/BUILD` the others. As in the real wheels, libtorch_cuda.so links a library
+`OUT/default` has the first build of each release in `releases.json`, and `OUT/pytorch/BUILD` the others. As in the real wheels, libtorch_cuda.so links a library
 of another package. `OUT/libraries` keeps both libraries.
 """
 
+import json
 import os
 import subprocess
 import sys
@@ -14,8 +15,9 @@ from zipfile import ZipFile
 def write_wheel(index: Path, name: str, version: str, files: dict[str, bytes], metadata: str = "") -> None:
     stem = f"{name.replace('-', '_')}-{version}"
     path = index / name / f"{stem}-py3-none-any.whl"
-    path.parent.mkdir(parents=True)
-    path.with_name("index.html").write_text(f'<!DOCTYPE html><a href="{path.as_uri()}">{path.name}</a>')
+    path.parent.mkdir(parents=True, exist_ok=True)
+    links = [f'<a href="{wheel.as_uri()}">{wheel.name}</a>' for wheel in [path, *path.parent.glob("*.whl")]]
+    path.with_name("index.html").write_text("<!DOCTYPE html>" + "".join(links))
 
     with ZipFile(path, "w") as wheel:
         for file, content in files.items():
@@ -34,23 +36,26 @@ def link(library: Path, *needed: str) -> bytes:
     return library.read_bytes()
 
 
-def main(out: Path) -> None:
+def main(out: Path, releases: Path) -> None:
     cublas = link(out / "libraries/libmock_cublas.so")
     torch_cuda = link(out / "libraries/libtorch_cuda.so", "-lmock_cublas")
 
     write_wheel(out / "default", "nvidia-cublas", "1.0", {"nvidia/cublas/lib/libmock_cublas.so": cublas})
-    write_wheel(out / "default", "nvidia-cuda-runtime", "13.0.96", {})
-    write_wheel(out / "default", "nvidia-cuda-cupti", "13.0.85", {})
+    write_wheel(out / "default", "nvidia-cuda-runtime", "13.2.86", {})
+    write_wheel(out / "default", "nvidia-cuda-cupti", "13.2.86", {})
 
-    for build in ("cu126", "cu129", "cu130"):
-        index, version = ("default", "2.13.0") if build == "cu130" else (f"pytorch/{build}", f"2.13.0+{build}")
-        files = {
-            "torch/version.py": f"__version__ = '2.13.0+{build}'".encode(),
-            "torch/lib/libtorch_cpu.so": b"",
-            "torch/lib/libtorch_cuda.so": torch_cuda,
-        }
-        write_wheel(out / index, "torch", version, files, "Requires-Dist: nvidia-cublas\n")
+    for release in json.loads(releases.read_text()):
+        for build in release["builds"]:
+            full_version = f"{release['version']}+{build}"
+            files = {
+                "torch/version.py": f"__version__ = '{full_version}'".encode(),
+                "torch/lib/libtorch_cpu.so": b"",
+                "torch/lib/libtorch_cuda.so": torch_cuda,
+            }
+            is_default = build == release["builds"][0]
+            index, version = ("default", release["version"]) if is_default else (f"pytorch/{build}", full_version)
+            write_wheel(out / index, "torch", version, files, "Requires-Dist: nvidia-cublas\n")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(*map(Path, sys.argv[1:]))

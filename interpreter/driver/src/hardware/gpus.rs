@@ -225,12 +225,14 @@ pub fn why_none() -> String {
     probe().failure.unwrap_or_else(|| "NVIDIA's driver is missing, or lists no GPU on this machine".into())
 }
 
-/// Names the best build of libtorch for other machines, from their driver's CUDA version and their compute capability.
-pub fn build_for(cuda: &str, capability: &str) -> Result<String> {
-    let output = script::run(SCRIPT, |command| command.args(["--build", cuda, capability]));
-    script::answer(output).map_err(|reason| {
+/// Names the builds of libtorch that other machines can use, the best first, from their driver's CUDA version and their
+/// compute capability.
+pub(crate) fn builds_for(cuda: &str, capability: &str) -> Result<Vec<String>> {
+    let output = script::run(SCRIPT, |command| command.args(["--builds", cuda, capability]));
+    let builds = script::answer(output).map_err(|reason| {
         Error::usage(format!("no libtorch was found for CUDA {cuda} and compute capability {capability}"), reason)
-    })
+    })?;
+    Ok(builds.split(' ').map(String::from).collect())
 }
 
 fn ask_driver() -> Probe {

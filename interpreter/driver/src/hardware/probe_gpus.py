@@ -1,8 +1,8 @@
 """Asks NVIDIA's driver for its GPUs, and names the builds of libtorch that can use them.
 
-    probe_gpus.py                            the GPUs, as JSON
-    probe_gpus.py --build                    the build for this machine
-    probe_gpus.py --build CUDA CAPABILITY    the build for a driver's CUDA version and a GPU, as in `12.4 9.0`
+    probe_gpus.py                             the GPUs, as JSON
+    probe_gpus.py --builds                    the builds for this machine's largest GPU, the best first
+    probe_gpus.py --builds CUDA CAPABILITY    the builds for a driver's CUDA version and a GPU, as in `12.4 9.0`
 
 rlhf, the wheel's build hooks and a clone's launcher run this file, before there is any libtorch.
 """
@@ -50,7 +50,7 @@ class Version(NamedTuple):
 
 
 class Build(NamedTuple):
-    """A CUDA build of PyTorch 2.13, as in the support matrix of its RELEASE.md."""
+    """A CUDA build of PyTorch, as in the support matrix of its RELEASE.md. `releases.json` says which releases have it."""
 
     name: str
     cuda: Version
@@ -75,7 +75,8 @@ BUILDS = [
     Build("cu130", Version(13, 0), 580, Version(7, 5), None),
     Build("cu132", Version(13, 2), 580, Version(7, 5), None),
     Build("cu126", Version(12, 6), 525, Version(5, 0), 9),
-    # PyTorch publishes this build without listing it. No other runs Blackwell on a driver for CUDA 12.
+    # Only these two run Blackwell on a driver for CUDA 12. PyTorch publishes the second without listing it.
+    Build("cu128", Version(12, 8), 525, Version(7, 5), 12),
     Build("cu129", Version(12, 9), 525, Version(7, 5), 12),
 ]
 
@@ -294,16 +295,16 @@ def main(arguments: list[str]) -> None:
     if not arguments:
         gpus, failure = probe()
         print(json.dumps({"gpus": [gpu.as_json() for gpu in gpus], "failure": failure}))
-    elif arguments == ["--build"]:
+    elif arguments == ["--builds"]:
         gpus, _ = probe()
         usable = [gpu for gpu in gpus if gpu.builds]
-        print(max(usable, key=lambda gpu: gpu.memory).builds[0] if usable else "small")
+        print(*max(usable, key=lambda gpu: gpu.memory).builds if usable else [])
     else:
         cuda, capability = (Version(*map(int, word.split("."))) for word in arguments[1:])
         builds, obstacles = choose_builds(cuda, capability, os.uname().machine)
         if not builds:
             sys.exit("; ".join(f"{build} {why}" for build, why in obstacles.items()))
-        print(builds[0])
+        print(*builds)
 
 
 if __name__ == "__main__":

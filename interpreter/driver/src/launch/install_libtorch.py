@@ -1,7 +1,8 @@
 """Installs PyTorch's wheel into rlhf's cache, where no Python imports it, and prints its folder.
 
-    install_libtorch.py small|cu126|cu129|cu130|cu132
+    install_libtorch.py VERSION BUILD DEFAULT_BUILD
 
+BUILD is `small` or a build for GPUs, such as `cu126`. DEFAULT_BUILD is the one that pip's default index has of this version.
 The driver and `setup/find_libtorch.py` run this file. pip downloads the wheel, so the user's index and proxy apply.
 """
 
@@ -15,22 +16,29 @@ import tempfile
 import time
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
-VERSION = "2.13.0"
 # The prefix of this machine's unfinished downloads, and the age at which one is surely abandoned.
 PARTIAL = f"partial-{os.uname().nodename}."
 ABANDONED_SECONDS = 24 * 3600
 # Without a GPU, libtorch_cpu links only these libraries of CUDA.
-SMALL = ["nvidia-cuda-runtime==13.0.96; sys_platform == 'linux'", "nvidia-cuda-cupti==13.0.85; sys_platform == 'linux'"]
-# The default index has only the build for CUDA 13. PyTorch's own has a folder for each build.
+SMALL = ["nvidia-cuda-runtime==13.2.86; sys_platform == 'linux'", "nvidia-cuda-cupti==13.2.86; sys_platform == 'linux'"]
+# PyTorch's own index has a folder for each build.
 TORCH_INDEX = "https://download.pytorch.org/whl"
 
 
-def main(build: str) -> None:
+class Wheel(NamedTuple):
+    """The arguments of this script."""
+
+    version: str
+    build: str
+    default_build: str
+
+
+def main(wheel: Wheel) -> None:
     cache = os.environ.get("RLHF_CACHE") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rlhf")
-    root = Path(cache, "libtorch", VERSION).absolute()
-    folder = root / build
+    root = Path(cache, "libtorch", wheel.version).absolute()
+    folder = root / wheel.build
 
     if not folder.exists():
         root.mkdir(parents=True, exist_ok=True)
@@ -38,12 +46,12 @@ def main(build: str) -> None:
             # Without the lock, another process of this machine may be downloading.
             remove_partial_downloads(root, older_than=0 if acquire(lock) else ABANDONED_SECONDS)
             if not folder.exists():
-                size = "560 MB" if build == "small" else "about 3 GB"
+                size = "560 MB" if wheel.build == "small" else "about 3 GB"
                 print(
-                    f"downloading libtorch {VERSION} ({size}, once) into {folder}; no Python package changes",
+                    f"downloading libtorch {wheel.version} ({size}, once) into {folder}; no Python package changes",
                     file=sys.stderr,
                 )
-                install(folder, build)
+                install(folder, wheel)
     print(folder / "torch")
 
 
@@ -63,19 +71,20 @@ def remove_partial_downloads(root: Path, older_than: float) -> None:
                 shutil.rmtree(partial)
 
 
-def requirements(build: str, work: str) -> list[str]:
+def requirements(wheel: Wheel, work: str) -> list[str]:
+    version, build, default_build = wheel
     if build == "small":
-        return ["--no-deps", f"torch=={VERSION}", *SMALL]
-    if build == "cu130":
-        return [f"torch=={VERSION}"]
+        return ["--no-deps", f"torch=={version}", *SMALL]
+    if build == default_build:
+        return [f"torch=={version}"]
 
     # A mirror's URL may hold a password, so it goes into a file in the private folder, and not on the command line.
     index = os.environ.get("RLHF_TORCH_INDEX") or TORCH_INDEX
     Path(work, "index.txt").write_text(f"--extra-index-url {index.rstrip('/')}/{build}\n")
-    return ["--requirement", f"{work}/index.txt", f"torch=={VERSION}+{build}"]
+    return ["--requirement", f"{work}/index.txt", f"torch=={version}+{build}"]
 
 
-def install(folder: Path, build: str) -> None:
+def install(folder: Path, wheel: Wheel) -> None:
     """Installs into a temporary folder and renames it, so that an interrupted download is never used."""
     with tempfile.TemporaryDirectory(prefix=PARTIAL, dir=folder.parent) as work:
         # Constraints and the like are meant for the user's own environment.
@@ -89,7 +98,7 @@ def install(folder: Path, build: str) -> None:
         # libtorch is the same for every Python, and the newest may have no wheel.
         options = ["--quiet", "--target", f"{work}/packages", "--python-version", "3.11", "--only-binary", ":all:"]
         subprocess.run(
-            [*installer(work), *options, *requirements(build, work)],
+            [*installer(work), *options, *requirements(wheel, work)],
             env=os.environ | overrides,
             stdout=sys.stderr,
             check=True,
@@ -125,6 +134,6 @@ def installer(work: str) -> list[str]:
 
 if __name__ == "__main__":
     try:
-        main(sys.argv[1])
+        main(Wheel(*sys.argv[1:]))
     except (OSError, subprocess.CalledProcessError) as error:
         sys.exit(str(error) if isinstance(error, OSError) else 1)

@@ -2,8 +2,7 @@
 //!
 //! The order is `LIBTORCH`, an installed torch, rlhf's cache, and a download into that cache.
 //!
-//! A *build* is a variant of one libtorch version, such as `cu130` for CUDA 13.0. The errors of the `check_*` methods
-//! continue a sentence that begins with the folder's path: "… has no lib/libtorch_cpu.so".
+//! The errors of the `check_*` methods continue a sentence that begins with the folder's path: "… has no lib/libtorch_cpu.so".
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,21 +10,12 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use rlhf_base::{disk, secrets};
-use rlhf_plan::job::DeviceType;
 use rlhf_workers::process::environment::LIBRARY_PATH;
 use rlhf_workers::python::isolate;
 
-use super::library_path;
-use crate::hardware::gpus::{self, Gpu};
+use super::releases::{Build, Release, Releases};
+use super::{Target, library_path};
 use crate::{Error, Result, script};
-
-/// Version of libtorch that ranks are built for.
-pub const LIBTORCH: &str = "2.13";
-
-/// The build without the libraries that only GPUs need.
-const SMALL_BUILD: &str = "small";
-/// The build for GPUs of which nothing is known.
-const DEFAULT_BUILD: &str = "cu130";
 
 /// Prints torch's folder without importing it, which would take seconds. The working directory is left out of the search.
 const LOCATE_TORCH_SCRIPT: &str = "import sys; sys.path = [p for p in sys.path if p]; import importlib.util as u; \
@@ -36,66 +26,24 @@ const LOAD_CUDA_SCRIPT: &str = "import ctypes, os; ctypes.CDLL('libtorch_cuda.so
 
 const INSTALL_SCRIPT: &str = include_str!("install_libtorch.py");
 
-/// The devices that a libtorch must support.
-#[derive(Clone, Debug)]
-pub enum Target {
-    /// CPUs, for which any build will do.
-    Cpu,
-    /// Some GPUs of this machine.
-    Gpus(Vec<Gpu>),
-    /// The GPUs of other machines, whose driver cannot be asked.
-    RemoteGpus,
-}
-
-impl Target {
-    /// The devices that `ranks` ranks use on this machine.
-    pub fn local(device: DeviceType, ranks: usize) -> Target {
-        match device {
-            DeviceType::Cpu => Target::Cpu,
-            DeviceType::Cuda => Target::Gpus(gpus::all().into_iter().take(ranks).collect()),
-        }
-    }
-
-    /// Names the build to download.
-    pub fn best_build(&self) -> Result<String> {
-        let unusable = |reason: String| {
-            Error::failed(format!("no GPU can be used: {reason}"), "`--device cpu` runs the same program on the CPU")
-        };
-        let gpus = match self {
-            Target::Cpu => return Ok(SMALL_BUILD.into()),
-            // If a login node has a GPU, its driver is the best guess for that of the others.
-            Target::RemoteGpus => return Target::local(DeviceType::Cuda, 1).best_build().or(Ok(DEFAULT_BUILD.into())),
-            Target::Gpus(gpus) => gpus,
-        };
-
-        let first = gpus.first().ok_or_else(|| unusable(gpus::why_none()))?;
-        let common = first.builds.iter().find(|build| gpus.iter().all(|gpu| gpu.builds.contains(build)));
-        common.cloned().ok_or_else(|| {
-            let obstacles = BTreeSet::from_iter(gpus.iter().flat_map(|gpu| &gpu.obstacles));
-            let reasons = Vec::from_iter(obstacles.iter().map(|(build, reason)| format!("{build} {reason}")));
-            unusable(format!("no build of libtorch fits: {}", reasons.join("; ")))
-        })
-    }
-}
-
 /// A copy of libtorch.
 #[derive(Clone, Debug)]
 pub struct Libtorch {
     /// The folder that holds `lib`.
     pub folder: PathBuf,
-    /// Version with its build, such as `2.13.0+cu130`, if the folder states one.
+    /// Version with its build, such as `2.16.0+cu132`, if the folder states one.
     pub version: Option<String>,
 }
 
 impl Libtorch {
-    /// Returns the first libtorch that suits the target, and downloads one if there is none.
-    pub fn find(target: &Target) -> Result<Libtorch> {
+    /// Returns the first libtorch of one of `releases` that suits the target, and downloads one if there is none.
+    pub fn find(target: &Target, releases: &Releases) -> Result<Libtorch> {
         let mut rejections = vec![];
-        if let Some(torch) = Libtorch::search(target, &mut rejections)? {
+        if let Some(torch) = Libtorch::search(target, releases, &mut rejections)? {
             return Ok(torch);
         }
 
-        Libtorch::download(&target.best_build()?).map_err(|mut error| {
+        Libtorch::download(target.best_build(releases)?).map_err(|mut error| {
             for help in error.diagnostics.iter_mut().filter_map(|diagnostic| diagnostic.help.as_mut()) {
                 help.push_str(
                     "\nyou can also run `rlhf setup` on another machine, with `--cuda VERSION` for GPUs, and share or copy \
@@ -108,8 +56,8 @@ impl Libtorch {
     }
 
     /// [`Libtorch::find`] without the download.
-    pub fn installed(target: &Target) -> Result<Option<Libtorch>> {
-        Libtorch::search(target, &mut vec![])
+    pub fn installed(target: &Target, releases: &Releases) -> Result<Option<Libtorch>> {
+        Libtorch::search(target, releases, &mut vec![])
     }
 
     /// The build of the libtorch that `LIBTORCH` names, such as `cu130`.
@@ -119,21 +67,27 @@ impl Libtorch {
     }
 
     /// Downloads a build into the cache, unless it is there, and tests it.
-    pub fn download(build: &str) -> Result<Libtorch> {
-        let output = script::run(INSTALL_SCRIPT, |command| command.arg(build).stderr(Stdio::inherit()));
+    pub fn download(build: Build) -> Result<Libtorch> {
+        let arguments = [&build.release.version, build.name, build.release.default_build()];
+        let output = script::run(INSTALL_SCRIPT, |command| command.args(arguments).stderr(Stdio::inherit()));
         let torch = script::answer(output).map(|folder| Libtorch::at(folder.into())).map_err(|_| {
             Error::failed(
-                format!("libtorch {LIBTORCH} ({build}) is not on this machine, and could not be downloaded"),
+                format!("{build} is not on this machine, and could not be downloaded"),
                 format!("that needs Python and {}", describe_indexes(build)),
             )
         })?;
 
-        let target = if build == SMALL_BUILD { Target::Cpu } else { Target::RemoteGpus };
-        torch.check_candidate(&target).map_err(|reason| {
+        let target = if build.is_small() { Target::Cpu } else { Target::RemoteGpus };
+        torch.check_candidate(&target, &Releases::all()).map_err(|reason| {
             let help = format!("delete {} to download it again", disk::parent(&torch.folder).display());
             Error::failed(format!("{} {reason}", torch.folder.display()), help)
         })?;
         Ok(torch)
+    }
+
+    /// The release, if the folder states a version that rlhf knows.
+    pub fn release(&self) -> Option<&'static Release> {
+        Release::of(self.version.as_deref()?)
     }
 
     /// Returns the folders to prepend to the library path.
@@ -145,7 +99,7 @@ impl Libtorch {
         folders.filter(|folder| folder.is_dir()).collect()
     }
 
-    /// Reads the version, which wheels state in `version.py`, and archives in `build-version`.
+    /// Reads the version, which wheels state in `version.py`, archives in `build-version`, and other builds only in a header.
     fn at(folder: PathBuf) -> Libtorch {
         let read = |name: &str| std::fs::read_to_string(folder.join(name)).ok();
         let of_wheel = || {
@@ -153,21 +107,28 @@ impl Libtorch {
             let line = text.lines().find(|line| line.starts_with("__version__"))?;
             line.split(['\'', '"']).nth(1).map(String::from)
         };
-        let version = of_wheel().or_else(|| Some(read("build-version")?.trim().into()));
+        let of_archive = || Some(read("build-version")?.trim().into());
+        let of_header = || read("include/torch/headeronly/version.h")?.split('"').nth(1).map(String::from);
+        let version = of_wheel().or_else(of_archive).or_else(of_header);
         Libtorch { folder, version }
     }
 
     /// Looks on this machine, and adds a line to `rejections` for each libtorch that it passes over.
-    fn search(target: &Target, rejections: &mut Vec<String>) -> Result<Option<Libtorch>> {
-        if let Some(torch) = Libtorch::named(target)? {
+    fn search(target: &Target, releases: &Releases, rejections: &mut Vec<String>) -> Result<Option<Libtorch>> {
+        if let Some(torch) = Libtorch::named(target, releases)? {
             return Ok(Some(torch));
         }
 
         let installed = script::pythons().into_iter().filter_map(|python| torch_of(&python));
-        let cache = disk::cache("libtorch").map(|cache| cache.join(format!("{LIBTORCH}.0")));
-        let mut builds = Vec::from_iter(cache.iter().flat_map(|cache| entries(cache)));
+        let cache = disk::cache("libtorch");
+        let versions = cache.iter().flat_map(|cache| releases.iter().map(|release| cache.join(&release.version)));
+        let mut builds = Vec::from_iter(versions.flat_map(|version| entries(&version)));
         // The best build for the target is tried first, since `false` sorts before `true`.
-        builds.sort_by_cached_key(|build| !target.best_build().is_ok_and(|best| build.ends_with(best)));
+        builds.sort_by_cached_key(|build| {
+            !target
+                .best_build(releases)
+                .is_ok_and(|best| build.ends_with(Path::new(&best.release.version).join(best.name)))
+        });
         let cached = builds.iter().map(|build| build.join("torch"));
 
         let mut seen = BTreeSet::new();
@@ -178,7 +139,7 @@ impl Libtorch {
             }
 
             let torch = Libtorch::at(folder);
-            match torch.check_candidate(target) {
+            match torch.check_candidate(target, releases) {
                 Ok(()) => return Ok(Some(torch)),
                 Err(reason) => rejections.push(format!("{} {reason}", torch.folder.display())),
             }
@@ -188,9 +149,9 @@ impl Libtorch {
 
     /// Returns the libtorch that the variable `LIBTORCH` names, if it is set. One that does not suit the target is an
     /// error: the search does not go on. A pre-release is accepted here, since rlhf may have been built against it.
-    pub(crate) fn named(target: &Target) -> Result<Option<Libtorch>> {
+    pub(crate) fn named(target: &Target, releases: &Releases) -> Result<Option<Libtorch>> {
         let Some(torch) = disk::path_from_env("LIBTORCH").map(Libtorch::at) else { return Ok(None) };
-        let checked = torch.check_build(target).and_then(|()| match target {
+        let checked = torch.check_build(target, releases).and_then(|()| match target {
             Target::RemoteGpus => torch.check_cuda_loads(),
             // A rank of this machine loads it at once, and reports the same reason.
             Target::Cpu | Target::Gpus(_) => Ok(()),
@@ -198,14 +159,14 @@ impl Libtorch {
         let Err(reason) = checked else { return Ok(Some(torch)) };
 
         // If no build suits the GPUs, unsetting the variable would not help.
-        target.best_build()?;
-        let help = format!("it must name the folder of a libtorch {LIBTORCH} for this job; unset it to use rlhf's own");
+        target.best_build(releases)?;
+        let help = format!("it must name the folder of a libtorch {releases} for this job; unset it to use rlhf's own");
         Err(Error::failed(format!("LIBTORCH={} {reason}", torch.folder.display()), help))
     }
 
     /// Checks a libtorch that was found or downloaded: it must be a release that suits the target, and load for GPUs.
-    fn check_candidate(&self, target: &Target) -> Result<(), String> {
-        self.check_build(target)?;
+    fn check_candidate(&self, target: &Target, releases: &Releases) -> Result<(), String> {
+        self.check_build(target, releases)?;
 
         // Pre-releases, such as NGC's 2.13.0a0, have another C++ interface.
         let is_release =
@@ -220,16 +181,16 @@ impl Libtorch {
         }
     }
 
-    /// Compares the stated version with rlhf's, and the stated build with the target's GPUs and driver.
-    fn check_build(&self, target: &Target) -> Result<(), String> {
+    /// Compares the stated version with `releases`, and the stated build with the target's GPUs and driver.
+    fn check_build(&self, target: &Target, releases: &Releases) -> Result<(), String> {
         let library = format!("lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX);
         if !self.folder.join(&library).is_file() {
             return Err(format!("has no {library}"));
         }
 
         let Some(version) = &self.version else { return Ok(()) };
-        if !version.starts_with(&format!("{LIBTORCH}.")) {
-            return Err(format!("is libtorch {version}"));
+        if !releases.iter().any(|release| Some(release) == self.release()) {
+            return Err(format!("is libtorch {version}, but rlhf was built against {releases}"));
         }
 
         if let (Target::Gpus(gpus), Some((_, build))) = (target, version.split_once('+'))
@@ -263,10 +224,12 @@ impl Libtorch {
 }
 
 /// Names the package indexes from which `install_libtorch.py` takes a build.
-fn describe_indexes(build: &str) -> String {
-    if [SMALL_BUILD, DEFAULT_BUILD].contains(&build) {
+fn describe_indexes(build: Build) -> String {
+    if build.is_on_default_index() {
         return "pip's package index".into();
     }
+
+    let build = build.name;
     match std::env::var("RLHF_TORCH_INDEX").unwrap_or_default().trim_end_matches('/') {
         "" => format!("PyTorch's own package index for {build}; RLHF_TORCH_INDEX names a mirror of it"),
         index => secrets::mask(&format!("the package index {index}/{build}, from RLHF_TORCH_INDEX")),

@@ -10,9 +10,12 @@ mod local_ranks;
 pub(crate) mod nccl;
 mod process;
 mod process_groups;
+mod rank_executables;
 mod ranks;
+mod releases;
 mod settings;
 mod single_rank;
+mod target;
 
 use std::path::{Path, PathBuf};
 
@@ -24,19 +27,25 @@ pub use blame::Blame;
 use driver_quirks::DriverQuirks;
 pub use inbox::{Inbox, Message, StopHandle};
 pub use launcher_env::LauncherEnv;
-pub use libtorch::{LIBTORCH, Libtorch, Target};
+pub use libtorch::Libtorch;
 pub use local_ranks::LocalRanks;
 pub(crate) use process::library_path;
 pub use process::{RankExit, RankProcess};
 pub use process_groups::while_ranks_are_suspended;
+use rank_executables::RankExecutables;
+pub use rank_executables::supported_releases;
 pub use ranks::{Cause, Ranks};
+pub use releases::{Build, Release, Releases};
 pub use single_rank::SingleRank;
+pub use target::{Target, build_for};
 
 /// The executable, libraries and settings with which ranks are spawned on this machine.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     /// Path of `rlhf-rank`.
     pub rank: PathBuf,
+    /// The release of its libtorch, if that states one.
+    pub release: Option<&'static Release>,
     /// Folders of its shared libraries.
     pub libraries: Vec<PathBuf>,
     /// The ranks' `CUDA_VISIBLE_DEVICES`, if it differs from that of this process.
@@ -51,8 +60,10 @@ pub struct Launcher {
 impl Launcher {
     /// Finds a libtorch for the target, and `rlhf-rank` unless `executable` names it.
     pub fn find(executable: Option<&Path>, target: &Target) -> Result<Launcher> {
-        let rank = executable.map_or_else(find_rank_executable, |path| Ok(path.into()))?;
-        let libraries = Libtorch::find(target).map_err(Error::blame_device)?.libraries();
+        let executables = RankExecutables::find(executable)?;
+        let torch = Libtorch::find(target, &executables.releases()?).map_err(Error::blame_device)?;
+        let libraries = torch.libraries();
+
         let visible_devices = match target {
             Target::Gpus(chosen) => gpus::visible_devices(chosen),
             Target::Cpu | Target::RemoteGpus => None,
@@ -62,13 +73,19 @@ impl Launcher {
             Target::Cpu | Target::RemoteGpus => DriverQuirks::default(),
         };
         Ok(Launcher {
-            rank,
+            rank: executables.path_for(torch.release()).into(),
+            release: torch.release(),
             libraries,
             visible_devices,
             quirks,
             has_remote_nccl_peer: false,
             avoids_direct_copies: false,
         })
+    }
+
+    /// Fails if `LIBTORCH` names a libtorch that the ranks cannot use even on the CPU.
+    pub(crate) fn check_named_libtorch(executable: Option<&Path>) -> Result<()> {
+        Libtorch::named(&Target::Cpu, &RankExecutables::find(executable)?.releases()?).map(drop)
     }
 
     /// The launcher for ranks that run this program.
@@ -85,23 +102,5 @@ impl Launcher {
             format!("`{}` cannot be started: {error}", self.rank.display()),
             "in a checkout, `./rlhf` builds it",
         )
-    }
-}
-
-fn find_rank_executable() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("RLHF_RANK").map(PathBuf::from) {
-        let message = format!("RLHF_RANK is not a file: {}", path.display());
-        let missing = || Error::failed(message, "unset it to use the `rlhf-rank` next to `rlhf`");
-        return path.is_file().then_some(path).ok_or_else(missing);
-    }
-
-    let name = format!("rlhf-rank{}", std::env::consts::EXE_SUFFIX);
-    match std::env::current_exe().and_then(|exe| exe.canonicalize()) {
-        Ok(exe) if exe.with_file_name(&name).is_file() => Ok(exe.with_file_name(name)),
-        _ => Err(Error::failed(
-            "`rlhf-rank`, the training executable, was not found next to `rlhf`",
-            "`pip install PATH-TO-CHECKOUT` installs both, with libtorch; so does `./rlhf` in a checkout. `cargo install` \
-             needs `--features rank`, and LIBTORCH set to the folder of torch 2.13. Set RLHF_RANK to use one elsewhere",
-        )),
     }
 }

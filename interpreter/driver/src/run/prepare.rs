@@ -37,7 +37,7 @@ use super::{
 };
 use crate::error::has_errors;
 use crate::hardware::gpus;
-use crate::launch::{Launcher, Libtorch, LocalRanks, Target, nccl};
+use crate::launch::{Launcher, LocalRanks, Target, nccl};
 use crate::plan::{dtypes, placement};
 use crate::run_dir::failed_plan::FailedPlan;
 use crate::run_dir::lock::DirectoryLock;
@@ -66,7 +66,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let keep = keep::requested(options, &validated.graph, validated.earlier.as_ref().map(|earlier| &earlier.job))?;
     if validated.choice == DeviceChoice::TryGpus {
         // Check `LIBTORCH` for the CPU first: if it is unusable there too, fail now rather than fall back to the CPU.
-        Libtorch::named(&Target::Cpu)?;
+        Launcher::check_named_libtorch(options.rank_executable.as_deref())?;
     }
 
     // The plan depends on the rows.
@@ -124,7 +124,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
 
         reporter.progress = ProgressWarnings::of(program, &job);
         let summary = &mut reporter.summary;
-        let opened = open_records(options, &validated, &job, &checkpoints, summary);
+        let opened = open_records(options, &validated, &job, &checkpoints, &launcher, summary);
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
         if let Some(branch) = &validated.branch {
             reporter.notices(branch.write(&job, opened)?);
@@ -383,6 +383,7 @@ fn open_records(
     validated: &Validated,
     job: &Job,
     checkpoints: &[PathBuf],
+    launcher: &Launcher,
     summary: &mut RunSummary,
 ) -> std::io::Result<Manifest> {
     let out = Path::new(&job.out);
@@ -399,7 +400,7 @@ fn open_records(
             .filter(|source| validated.program.origins.iter().all(|(_, origin)| origin.file.name != source.name))
             .filter(|source| Some(Path::new(&source.name)) != options.placement.plan.as_deref())
             .collect();
-        Manifest::create(job, &validated.program, &libraries, checkpoints)?
+        Manifest::create(job, &validated.program, &libraries, checkpoints, launcher.release)?
     };
     Ok(manifest)
 }

@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{RunDir, inputs, unreadable};
-use crate::launch::LIBTORCH;
+use crate::launch::Release;
 use crate::program::follows_upgrades;
 use crate::{Error, Program, Result, program};
 
@@ -130,6 +130,7 @@ impl Manifest {
         program: &Program,
         libraries: &[&Source],
         checkpoints: &[PathBuf],
+        libtorch: Option<&Release>,
     ) -> io::Result<Manifest> {
         let dir = Path::new(&job.out);
         inputs::forget_imports(dir);
@@ -164,7 +165,10 @@ impl Manifest {
             dtype: job.dtype,
             threads: job.threads,
             checkpoints: models.map(|(model, path)| (model.name.clone(), path.display().to_string())).collect(),
-            versions: Versions { rlhf: env!("CARGO_PKG_VERSION").into(), libtorch: LIBTORCH.into() },
+            versions: Versions {
+                rlhf: env!("CARGO_PKG_VERSION").into(),
+                libtorch: libtorch.map_or("unknown", Release::name).into(),
+            },
             fallbacks: None,
             inputs: BTreeSet::new(),
             replaced_inputs: BTreeSet::new(),

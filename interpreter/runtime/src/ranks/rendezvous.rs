@@ -124,6 +124,7 @@ pub fn meet(
         identities.iter().map(|identity| identity.split_once(' ').unwrap_or_default()).unzip();
     let machines = Machines::named(&ids);
     check_same_device(&gloo, kind, &names)?;
+    check_same_libtorch(&gloo, &names)?;
     let hosts = Hosts::new(names);
 
     let with_timeout = |gloo: Gloo| match waits {
@@ -172,6 +173,18 @@ fn check_same_device(gloo: &Gloo, kind: job::DeviceType, hosts: &[&str]) -> Resu
     let message =
         format!("rank {on_gpu} on {} uses a GPU, but rank {on_cpu} on {} uses the CPU", hosts[on_gpu], hosts[on_cpu]);
     Err(Fault::new(message).help("give every process a GPU, or give all of them `--device cpu`"))
+}
+
+/// Fails on all ranks if they have different releases of libtorch. Each process of a launcher chooses one by its own driver.
+fn check_same_libtorch(gloo: &Gloo, hosts: &[&str]) -> Result<()> {
+    let releases = gloo.gather("libtorch", &rlhf_kernels::libtorch_release())?;
+    let Some(other) = releases.iter().position(|release| *release != releases[0]) else { return Ok(()) };
+
+    let message = format!(
+        "rank 0 on {} uses libtorch {}, but rank {other} on {} uses {}",
+        hosts[0], releases[0], hosts[other], releases[other]
+    );
+    Err(Fault::new(message).help("set LIBTORCH to the same release on all machines; the oldest driver must support it"))
 }
 
 /// The rendezvous of a rank with fake peers. All peers count as ranks of its machine, which rehearses the routes of the plan's machines.

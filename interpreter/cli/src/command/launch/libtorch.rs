@@ -2,7 +2,7 @@
 //!
 //! The job is not tied to it: each node takes the first libtorch that suits its own driver.
 
-use rlhf_driver::launch::{LIBTORCH, Libtorch, Target};
+use rlhf_driver::launch::{Libtorch, Target, supported_releases};
 use rlhf_driver::{DeviceType, Result};
 
 use super::ClusterJob;
@@ -12,12 +12,12 @@ use crate::output;
 /// Finds or downloads the libtorch of a job that is about to be submitted.
 pub fn prepare(cluster: &ClusterRun, job: &ClusterJob) -> Result<()> {
     let target = target(job);
-    let torch = Libtorch::find(&target)?;
+    let torch = Libtorch::find(&target, &supported_releases())?;
 
     if matches!(target, Target::RemoteGpus) && !cluster.run.output.quiet {
-        let version = torch.version.as_deref().unwrap_or(LIBTORCH);
+        let version = torch.version.map_or(String::new(), |version| format!(" {version}"));
         output::err(&format!(
-            "libtorch {version} is ready; if the nodes' driver needs another build, `rlhf setup --cuda VERSION` adds it\n"
+            "libtorch{version} is ready; if the nodes' driver needs another build, `rlhf setup --cuda VERSION` adds it\n"
         ));
     }
     Ok(())
@@ -29,7 +29,7 @@ pub fn warn_if_missing(job: &ClusterJob) {
         return;
     }
 
-    match Libtorch::installed(&Target::RemoteGpus) {
+    match Libtorch::installed(&Target::RemoteGpus, &supported_releases()) {
         Ok(Some(_)) => {}
         Ok(None) => output::err("warning: the nodes will download libtorch; `rlhf setup --cuda VERSION` does it now\n"),
         Err(error) => output::err(&format!("warning: {error}\n")),
