@@ -5,6 +5,7 @@ RLHF_EXECUTABLE names `rlhf`, and RLHF_CUDA the folder of the stand-in GPU.
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -46,6 +47,24 @@ class InFolder(unittest.TestCase):
             [sys.executable, *arguments], env=os.environ | variables, capture_output=True, text=True, check=False
         )
         return ran.returncode, ran.stdout + ran.stderr
+
+
+class SharedGpu(InFolder):
+    def layout(self, rlhf):
+        # Emulated kernels would take most of the time.
+        return self.python(LAYOUTS, rlhf, "dp", "--seconds=1000", RLHF_FALLBACK="all", RLHF_DOCTOR="off")
+
+    def test_ranks_share_the_gpu(self):
+        code, output = self.layout(os.environ["RLHF_EXECUTABLE"])
+        self.assertEqual(code, 0, output)
+        self.assertIn("dp agrees", output)
+        self.assertRegex(output, "switched off as forced: .*cuda_graph")
+
+    def test_ranks_are_refused_without_the_variable(self):
+        rlhf = shlex.quote(os.environ["RLHF_EXECUTABLE"])
+        code, output = self.layout(self.script("rlhf", f'RLHF_TEST_SHARED_GPU=0 exec {rlhf} "$@"'))
+        self.assertEqual(code, 1, output)
+        self.assertIn("ranks 0 and 1 have the same GPU", output)
 
 
 class LayoutFailures(InFolder):

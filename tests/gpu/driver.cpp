@@ -171,8 +171,9 @@ Result cuDeviceGetName(char *name, int length, int) {
 
 Result cuDeviceGetUuid_v2(char *uuid, int device) {
     std::memset(uuid, gpu::number_on_machine(device), 16);
-    // Each network namespace, NCCL_HOSTID and fault of a link is a machine with GPUs of its own.
-    const char *host = std::getenv("NCCL_HOSTID");
+    // Each network namespace, machine name and fault of a link is a machine with GPUs of its own.
+    const char *host = std::getenv("RLHF_GPU_MACHINE");
+    if (!host) host = std::getenv("NCCL_HOSTID");
     std::error_code unknown;
     const std::string network = std::filesystem::read_symlink("/proc/self/ns/net", unknown);
     const size_t machine = std::hash<std::string>()(network + (host ? host : "") + gpu::link_fault());

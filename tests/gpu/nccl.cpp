@@ -78,6 +78,7 @@ struct alignas(64) Seat {
     std::atomic<size_t> shown, seen;
     std::atomic<bool> taken, here, leaves;
     char gpu[16];
+    size_t host;
     // The member in the record of launches: its GPU and its process.
     char name[48];
     Shown call;
@@ -440,13 +441,17 @@ Result ncclCommInitRankConfig(ncclComm **communicator, int size, Id id, int plac
     Seat &own = members->seats[place];
     if (own.taken.exchange(true)) die("two members at place " + std::to_string(place));
     cuDeviceGetUuid_v2(own.gpu, members->device);
+    // NCCL looks for a duplicate GPU only among the members with the same host id.
+    const char *host = std::getenv("NCCL_HOSTID");
+    own.host = std::hash<std::string>()(host ? host : "");
     std::snprintf(own.name, sizeof own.name, "gpu%d/pid%d", members->device, getpid());
     members->name = std::string(id.name).substr(std::string(id.name).rfind('-') + 1);
     own.here = true;
     members->wait_for_all([](Seat &seat) { return seat.here.load(); });
     shm_unlink(id.name);
     for (int other = 0; other < size; other++)
-        if (other != place && !std::memcmp(members->seats[other].gpu, own.gpu, sizeof own.gpu))
+        if (other != place && members->seats[other].host == own.host &&
+            !std::memcmp(members->seats[other].gpu, own.gpu, sizeof own.gpu))
             return refuse(INVALID_USAGE, "Duplicate GPU detected: ranks " + std::to_string(place) + " and " +
                     std::to_string(other) + " both on CUDA device " + std::to_string(members->device));
     static std::atomic<const char *> buffers = std::getenv("RLHF_GPU_NCCL_BYTES");

@@ -84,6 +84,8 @@ CASES = {
 
 SHARED_GPU = {
     "RLHF_TEST_SHARED_GPU": "1",
+    # On the stand-in GPU too, the ranks then have one card.
+    "RLHF_GPU_MACHINE": "shared",
     # NCCL must not find a faster way between the supposed machines: InfiniBand, a plugin, or NVLink across nodes.
     "NCCL_NET": "Socket",
     "NCCL_SOCKET_IFNAME": "lo",

@@ -399,3 +399,8 @@ fn combinations_tell_a_stop_from_a_failure_and_show_its_logs() {
 fn combinations_notice_a_transformers_that_computes_a_family_differently() {
     assert_self_test_passes("UnfitEngine");
 }
+
+#[test]
+fn layouts_share_one_gpu_where_users_are_refused() {
+    assert_self_test_passes("SharedGpu");
+}
