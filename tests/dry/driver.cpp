@@ -197,6 +197,10 @@ CUresult cuStreamSynchronize(CUstream stream) {
 
 CUresult cuEventSynchronize(CUevent) { return cuStreamSynchronize(nullptr); }
 
+// The project calls the name that every driver has. Work takes no time here.
+#undef cuEventElapsedTime
+CUresult cuEventElapsedTime(float *milliseconds, CUevent, CUevent) { return answer(milliseconds, 0); }
+
 CUresult cuCtxSynchronize() {
     stream::synchronize_device();
     return CUDA_SUCCESS;

@@ -183,15 +183,25 @@ Result cuDeviceGetUuid_v2(char *uuid, int device) {
 
 static bool is_integrated() { return gpu::setting("RLHF_GPU_INTEGRATED", 0); }
 
+// Whether the GPU has clocks, and a millisecond passes between any two events, so that tests can assert speeds.
+static bool has_fixed_speed() { return gpu::setting("RLHF_GPU_FIXED_SPEED", 0); }
+
 // An A100 of few multiprocessors; an attribute that is not listed is an error, since 0 may not be its value.
 Result cuDeviceGetAttribute(int *value, int attribute, int) {
     switch (attribute) {
     case 1: *value = 1024; break;               // threads a block
     case 8: *value = 48 << 10; break;           // shared memory a block
     case 10: *value = 32; break;                // threads a warp
+    case 13:                                    // kHz of the multiprocessors and of the memory
+    case 36:
+        if (!has_fixed_speed()) return INVALID_VALUE;
+        *value = 1000;
+        break;
     case 16: *value = 4; break;                 // multiprocessors
     case 18: *value = is_integrated(); break;   // memory shared with the host
     case 20: *value = 0; break;                 // compute mode: any number of processes
+    case 37: *value = 4096; break;              // bits of the memory bus
+    case 38: *value = 16 << 10; break;          // L2 cache
     case 39: *value = 2048; break;              // threads a multiprocessor
     case 41: *value = 1; break;                 // one address space with the host
     case 75: *value = 8; break;                 // compute capability
@@ -452,7 +462,7 @@ Result cuStreamWaitEvent(gpu::Stream *stream, Event *event, unsigned) {
 
 Result cuEventElapsedTime_v2(float *milliseconds, Event *from, Event *to) {
     if (!from->recorded || !to->recorded) return INVALID_VALUE;
-    *milliseconds = std::chrono::duration<float, std::milli>(to->time - from->time).count();
+    *milliseconds = has_fixed_speed() ? 1 : std::chrono::duration<float, std::milli>(to->time - from->time).count();
     return SUCCESS;
 }
 

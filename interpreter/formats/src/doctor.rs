@@ -3,8 +3,8 @@
 //! A faulty kernel may crash or hang its process. So before each part of a check, the process reports a *provisional*
 //! finding, which stands if nothing follows it.
 //!
-//! `rlhf doctor --json` prints one object. It has the version as `rlhf`, the `device`, the [`System`] as `system`, a
-//! list of [`Finding`]s as `checks`, and the `fallbacks`.
+//! `rlhf doctor --json` prints one object. It has the version as `rlhf`, the `device`, the [`System`] as `system`, the
+//! GPU's [`Peaks`] as `peaks` if they are known, a list of [`Finding`]s as `checks`, and the `fallbacks`.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +48,26 @@ pub struct System {
     pub missing: Vec<String>,
 }
 
+/// The highest speeds of a GPU, from its data sheet or derived from its chip.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Peaks {
+    /// Memory bandwidth, in bytes per second.
+    pub bandwidth: f64,
+    /// FLOP/s of dense matrix products in bf16.
+    pub bf16: f64,
+    /// FLOP/s in f32, without tensor cores.
+    pub f32: f64,
+}
+
+/// The floating-point operations of a kernel's matrix products. A multiply-add counts as two.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Flops {
+    /// Their number.
+    pub count: u64,
+    /// The dtype of the factors.
+    pub dtype: Dtype,
+}
+
 /// The result of one check on one model.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Finding {
@@ -61,12 +81,16 @@ pub struct Finding {
     pub verdict: Verdict,
     /// The largest difference, relative to the largest expected magnitude; none if it is not finite.
     pub error: Option<f64>,
-    /// Time of the kernel, if it was timed.
+    /// Time of the kernel, if it was timed. `rlhf doctor` times a GPU's kernels with CUDA events and a cold L2 cache.
     pub seconds: Option<f64>,
     /// Time of the fallback.
     pub fallback_seconds: Option<f64>,
     /// Bytes that the kernel has to move, if that bounds its speed.
     pub bytes: Option<u64>,
+    /// Operations that the kernel has to compute, if that bounds its speed.
+    pub flops: Option<Flops>,
+    /// The result of [`Finding::share_of`] for the GPU that was checked; none for a collective.
+    pub share_of_peak: Option<f64>,
     /// The CUDA kernels that the fast path launches and its fallback does not.
     pub kernels: Vec<String>,
     /// The reason why the check has no result.
@@ -117,6 +141,16 @@ impl Verdict {
 }
 
 impl Finding {
+    /// The kernel's speed as a fraction of the peak that bounds it: that of its FLOPs if it has any, or else the bandwidth.
+    pub fn share_of(&self, peaks: &Peaks) -> Option<f64> {
+        let least_seconds = match self.flops {
+            Some(Flops { count, dtype: Dtype::Bf16 }) => count as f64 / peaks.bf16,
+            Some(Flops { count, dtype: Dtype::F32 }) => count as f64 / peaks.f32,
+            None => self.bytes? as f64 / peaks.bandwidth,
+        };
+        Some(least_seconds / self.seconds?)
+    }
+
     /// Completes a provisional finding whose check did not end in time.
     pub fn hung(self) -> Finding {
         Finding {

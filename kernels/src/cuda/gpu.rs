@@ -91,6 +91,13 @@ impl Gpu {
         self.context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED).is_ok_and(|flag| flag != 0)
     }
 
+    /// The size of the L2 cache.
+    pub(super) fn l2_cache_bytes(&self) -> Result<usize, KernelError> {
+        let bytes = self.context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_L2_CACHE_SIZE);
+        let failed = |error| KernelError::backend(error).context(format!("{self:?} does not report its L2 cache"));
+        Ok(bytes.map_err(failed)? as usize)
+    }
+
     /// Compute capability: 8.0 is an A100, 9.0 an H100.
     pub fn capability(&self) -> Result<(i32, i32), KernelError> {
         let capability = self.context.compute_capability();

@@ -1,4 +1,4 @@
-//! CUDA support for all ops: NVRTC compilation, kernel launches, CUDA graphs, pinned memory and NVTX.
+//! CUDA support for all ops: NVRTC compilation, kernel launches, CUDA graphs, pinned memory, timing and NVTX.
 //!
 //! An op's folder has its kernels in `kernel.cu` and their launcher in `gpu.rs`. CUDA's libraries are loaded when a [`Gpu`] is
 //! opened, so building needs none and a machine without them runs everything else. Tests run the same launchers and the same
@@ -28,6 +28,7 @@ pub(crate) mod sources;
 mod staging;
 #[cfg(test)]
 pub(crate) mod test_device;
+mod timer;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -44,6 +45,7 @@ pub(crate) use memory::{Floats, IndexTable, StepCounter, kind_code};
 pub use nvrtc::version as nvrtc_version;
 pub use pinned::Pinned;
 use sources::SOURCES;
+pub use timer::ColdTimer;
 
 use crate::KernelError;
 

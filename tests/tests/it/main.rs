@@ -14,6 +14,7 @@ mod counted_memory;
 mod counts;
 mod data_forms;
 mod doctor;
+mod doctor_speeds;
 mod eval_command;
 mod foreign_adapters;
 mod function_examples;

@@ -2,7 +2,7 @@
 
 pub(crate) mod claims;
 pub mod cluster;
-mod gpu_spec;
+pub mod gpu_spec;
 pub mod gpus;
 pub mod machine;
 pub mod profiles;

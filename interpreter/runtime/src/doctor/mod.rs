@@ -12,6 +12,7 @@ mod subject;
 mod supervisor;
 mod symmetric;
 mod system;
+mod timing;
 mod trial;
 mod worker;
 

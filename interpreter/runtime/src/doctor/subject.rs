@@ -21,7 +21,7 @@ pub(super) struct Subject {
     pub device: Device,
     /// Tokens of a pass: enough to fill a GPU, and few where one is emulated. Checks derive their batch sizes from it.
     pub tokens: i64,
-    declared_dtype: graph::Dtype,
+    pub declared_dtype: graph::Dtype,
     /// The size of the heads whose attention is checked.
     head_dim: usize,
     layers: Vec<(Layer, usize)>,
@@ -35,6 +35,7 @@ pub(super) struct Case<'s> {
     /// Largest error of a result, relative to its largest magnitude. Integers must be equal.
     pub tolerance: f64,
     pub bytes: Option<usize>,
+    pub flops: Option<usize>,
 }
 
 impl Subject {
@@ -128,6 +129,7 @@ impl Subject {
                 _ => Case::F32_TOLERANCE,
             },
             bytes: None,
+            flops: None,
         }
     }
 }
@@ -144,6 +146,11 @@ impl Case<'_> {
     /// This case for an op that is bound by memory bandwidth, and has to read and write `bytes` in total.
     pub fn moving(self, bytes: usize) -> Self {
         Case { bytes: Some(bytes), ..self }
+    }
+
+    /// This case for an op that is bound by its matrix products, which take `flops` in the model's dtype.
+    pub fn computing(self, flops: usize) -> Self {
+        Case { flops: Some(flops), ..self }
     }
 }
 

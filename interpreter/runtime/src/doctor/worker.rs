@@ -4,15 +4,15 @@
 //! supervisor is to record if no further event arrives. That is why a verdict is set to `Failed` before a kernel runs.
 
 use std::path::Path;
-use std::time::Instant;
 
-use rlhf_formats::doctor::{self, DoctorJob, Finding, Verdict};
+use rlhf_formats::doctor::{self, DoctorJob, Finding, Flops, Verdict};
 use rlhf_kernels::{FastPath, cuda};
 use rlhf_plan::job::Event;
 use tch::{Device, Kind, Tensor};
 
 use super::checks::{Adoption, CHECKS, Check};
 use super::subject::{Case, Subject, is_emulated};
+use super::timing::CaseTimer;
 use crate::device;
 use crate::events::emit;
 use crate::fault::{Result, guarded};
@@ -20,10 +20,9 @@ use crate::model::Config;
 
 /// The factor by which a fallback must be faster to be taken, so that noise decides nothing.
 pub(super) const MARGIN: f64 = 1.1;
-/// Maximum number of repetitions of a measurement.
-const REPETITIONS: usize = 10;
-/// Seconds after which no repetition begins.
-const TIME_BUDGET: f64 = 0.05;
+
+/// Variable by which a test has an emulated GPU timed like a real one.
+const TEST_TIMED: &str = "RLHF_TEST_TIMED";
 
 /// Runs the checks that the job on standard input has not done yet.
 pub fn work() -> Result<()> {
@@ -41,6 +40,7 @@ pub fn work() -> Result<()> {
         subjects.extend(Subject::by_head_size(Config::load(Path::new(directory))?, *dtype, device));
     }
 
+    let has_real_speed = !is_emulated(device) || std::env::var_os(TEST_TIMED).is_some();
     let _no_grad = tch::no_grad_guard();
     let schedule = (0..CHECKS.len()).flat_map(|index| subjects.iter().map(move |subject| (index, subject)));
     let mut findings = job.done.clone();
@@ -54,12 +54,12 @@ pub fn work() -> Result<()> {
             ..Finding::default()
         };
 
-        let is_timed = !is_emulated(device) && (!job.is_short || check.adoption == Adoption::IfFaster);
+        let is_timed = has_real_speed && (!job.is_short || check.adoption == Adoption::IfFaster);
         let outcome = guarded(|| {
             let cases = compare(check, subject, &mut finding)?;
             match cases {
                 Some(cases) if is_timed && finding.verdict == Verdict::Agrees => {
-                    time(check, cases, device, &mut finding)
+                    time(check, cases, &CaseTimer::new(&job, device)?, &mut finding)
                 }
                 _ => Ok(()),
             }
@@ -120,6 +120,7 @@ fn compare<'s>(check: &Check, subject: &'s Subject, finding: &mut Finding) -> Re
 
     finding.kernels = launched.difference(&fallback_kernels).map(|name| name.to_string()).collect();
     finding.bytes = kernel.bytes.map(|bytes| bytes as u64);
+    finding.flops = kernel.flops.map(|count| Flops { count: count as u64, dtype: subject.declared_dtype });
     finding.error = largest_error(&outputs, &expected);
     let is_usable = |tensor: &Tensor| {
         !tensor.is_floating_point() || max_magnitude(tensor) > 0.0 && max_magnitude(tensor).is_finite()
@@ -154,15 +155,15 @@ fn max_magnitude(tensor: &Tensor) -> f64 {
 }
 
 /// Writes the times of both cases to `finding`. A kernel that is adopted only if faster may get the verdict `Slower`.
-fn time(check: &Check, [mut fallback, mut kernel]: [Case; 2], device: Device, finding: &mut Finding) -> Result<()> {
+fn time(check: &Check, [mut fallback, mut kernel]: [Case; 2], timer: &CaseTimer, finding: &mut Finding) -> Result<()> {
     // If timing the kernel returns an error, the verdict stays `Failed`.
     let verdict = std::mem::replace(&mut finding.verdict, Verdict::Failed);
-    let seconds = best_seconds(device, &mut kernel.run)?;
+    let seconds = timer.best_seconds(&mut kernel)?;
     finding.verdict = verdict;
     emit(Event::Checking(finding.clone()));
 
     check.path.disable();
-    let fallback_seconds = best_seconds(device, &mut fallback.run)?;
+    let fallback_seconds = timer.best_seconds(&mut fallback)?;
 
     finding.seconds = Some(seconds);
     finding.fallback_seconds = Some(fallback_seconds);
@@ -170,20 +171,4 @@ fn time(check: &Check, [mut fallback, mut kernel]: [Case; 2], device: Device, fi
         finding.verdict = Verdict::Slower;
     }
     Ok(())
-}
-
-/// The shortest of some repetitions: other load only ever adds time.
-fn best_seconds<T>(device: Device, mut work: impl FnMut() -> Result<T>) -> Result<f64> {
-    let first_start = Instant::now();
-    let mut fastest = f64::INFINITY;
-    for _ in 0..REPETITIONS {
-        let start = Instant::now();
-        work()?;
-        device::settle(device)?;
-        fastest = fastest.min(start.elapsed().as_secs_f64());
-        if first_start.elapsed().as_secs_f64() > TIME_BUDGET {
-            break;
-        }
-    }
-    Ok(fastest)
 }

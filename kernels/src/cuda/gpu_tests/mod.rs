@@ -13,7 +13,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::KernelError;
 use crate::cuda::test_device::{self, device};
-use crate::cuda::{self, Pinned};
+use crate::cuda::{self, ColdTimer, Pinned};
 
 const GPU: Device = Device::Cuda(0);
 
@@ -74,5 +74,22 @@ fn pinned_tensors_share_no_page() -> Result<(), KernelError> {
         let tensor = pinned.tensor();
         assert_eq!((tensor.numel(), tensor.data_ptr().addr() % 4096), (3, 0));
     }
+    Ok(())
+}
+
+#[test]
+fn cold_timer_runs_work_once_and_passes_on_its_error() -> Result<(), KernelError> {
+    if !has_gpu() {
+        return Ok(());
+    }
+
+    let timer = ColdTimer::new(&cuda::gpu(0)?)?;
+    let error = KernelError::unsupported("the work fails");
+    assert_eq!(timer.seconds(|| Err::<(), _>(error.clone())), Err(error));
+
+    let mut runs = Tensor::zeros([1], (Kind::Int64, GPU));
+    let seconds = timer.seconds(|| runs.f_add_scalar_(1).map_err(KernelError::backend))?;
+    assert_eq!(runs.int64_value(&[0]), 1);
+    assert!(seconds.is_finite() && seconds >= 0.0, "{seconds}");
     Ok(())
 }

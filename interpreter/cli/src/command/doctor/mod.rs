@@ -6,11 +6,11 @@ mod table;
 use std::path::Path;
 
 use indicatif::ProgressBar;
-use rlhf_driver::hardware::{gpus, machine};
+use rlhf_driver::hardware::{gpu_spec, gpus, machine};
 use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
-use rlhf_formats::doctor::{self, DoctorJob, Finding, System, Verdict};
+use rlhf_formats::doctor::{self, DoctorJob, Finding, Peaks, System, Verdict};
 use rlhf_lang::graph::Dtype;
 use rlhf_plan::job::{DeviceType, Event};
 use serde_json::json;
@@ -52,14 +52,19 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
         done: vec![],
     };
 
+    let peaks = peaks(device);
+
     // The system is printed first, so that a bug report has it even if the checks cannot start.
     if !args.json {
-        output::out(&table::system(&system, device));
+        output::out(&table::system(&system, device, peaks));
     }
 
     let Some(mut findings) = check_kernels(&job)? else {
         return Ok(signals::INTERRUPTED);
     };
+    for finding in &mut findings {
+        finding.share_of_peak = peaks.and_then(|peaks| finding.share_of(&peaks));
+    }
     if device == DeviceType::Cuda && system.gpus.len() > 1 {
         match collectives::check(&job, system.gpus.len(), folder.path())? {
             Some(more) => findings.extend(more),
@@ -77,6 +82,7 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
             "rlhf": env!("CARGO_PKG_VERSION"),
             "device": device,
             "system": system,
+            "peaks": peaks,
             "checks": findings,
             "fallbacks": fallbacks,
         }));
@@ -126,6 +132,16 @@ fn system_for(target: &Target) -> Result<System> {
             return Ok(system);
         }
     }
+}
+
+/// The peaks of the GPU whose kernels are checked; none for a CPU, and for a GPU whose speed is only guessed.
+fn peaks(device: DeviceType) -> Option<Peaks> {
+    let Target::Gpus(checked) = Target::local(device, 1) else {
+        return None;
+    };
+    let spec = gpu_spec::describe(&checked, 1)?;
+    let flops = spec.peak_flops()?;
+    Some(Peaks { bandwidth: spec.bandwidth, bf16: flops.bf16, f32: flops.f32 })
 }
 
 /// The findings of all kernels; `None` if the user interrupts.

@@ -103,8 +103,9 @@ pub fn kv_store(subject: &Subject) -> BuiltCase<'_> {
         let rope = &decoding_tables(&subject.config, subject.tokens as usize)[index];
         (Tensor::from_slice(rope.table()).to_device(subject.device), rope.dim())
     });
+    let moved = 2 * bytes(&qkv);
 
-    Ok(Some(subject.case(move || {
+    let case = subject.case(move || {
         let cache = batch.cache.tensors(0);
         if FastPath::KvStore.is_enabled() {
             let q_norm = Span::of(&q_norm)?;
@@ -127,7 +128,8 @@ pub fn kv_store(subject: &Subject) -> BuiltCase<'_> {
             batch.plain.store(&batch.step, &qkv, norms, rope.as_ref(), cache, &queries)?;
         }
         Ok(cache.iter().chain([&queries]).map(Tensor::shallow_clone).collect())
-    })))
+    });
+    Ok(Some(case.moving(moved)))
 }
 
 pub fn attention(subject: &Subject) -> BuiltCase<'_> {
@@ -285,11 +287,14 @@ pub fn recurrent_delta(subject: &Subject) -> BuiltCase<'_> {
     };
     let inputs = [(); 2].map(|()| subject.random(&[rows, shape.width() as i64]));
     let mut out = subject.random(&[rows, shape.values() as i64]);
+    // Each step reads and writes every sequence's state.
+    let moved = inputs.len() * 2 * (slots.len() - 1) * shape.heads * shape.state() * size_of::<f32>();
 
-    Ok(Some(subject.case(move || {
+    let case = subject.case(move || {
         for projected in &inputs {
             states.advance_on_gpu(&gpu, 0, &weights, &table, projected, &mut out)?;
         }
         Ok(vec![out.shallow_clone()])
-    })))
+    });
+    Ok(Some(case.moving(moved)))
 }

@@ -6,7 +6,7 @@ use rlhf_kernels::tree_attention::Branch;
 use tch::{Kind, Tensor};
 
 use super::BuiltCase;
-use crate::doctor::subject::Subject;
+use crate::doctor::subject::{Subject, bytes};
 
 /// Forward and backward over two responses that share a prompt, then two prefill passes over the same rows as three sequences.
 pub fn chunked(subject: &Subject) -> BuiltCase<'_> {
@@ -39,12 +39,15 @@ pub fn chunked(subject: &Subject) -> BuiltCase<'_> {
     };
     let projected = subject.random(&[subject.tokens, shape.width() as i64]);
     let d_out = subject.random(&[subject.tokens, shape.values() as i64]);
+    // Each of the four passes reads the projection and moves an output or its gradient. The backward pass also writes the
+    // projection's gradient.
+    let moved = 5 * bytes(&projected) + 4 * bytes(&d_out);
 
     let mut states = States::new(shape, 1, subject.device);
     (0..3).for_each(|slot| states.begin(slot, None));
     let states = states.of_slots(0..3);
 
-    Ok(Some(subject.case(move || {
+    let case = subject.case(move || {
         let training = training.as_ref().map_err(Clone::clone)?;
         let prefill = prefill.as_ref().map_err(Clone::clone)?;
         let states = states.as_ref().map_err(Clone::clone)?;
@@ -59,5 +62,6 @@ pub fn chunked(subject: &Subject) -> BuiltCase<'_> {
             prefill.advance(&projected, &weights, states, 0)?,
             prefill.advance(&projected, &weights, states, 0)?,
         ])
-    })))
+    });
+    Ok(Some(case.moving(moved)))
 }

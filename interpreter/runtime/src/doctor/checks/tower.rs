@@ -20,7 +20,9 @@ pub fn attention(subject: &Subject) -> BuiltCase<'_> {
     };
     let dim = tower.hidden / tower.heads;
     let patches = Vec::from_iter(0..subject.tokens);
-    let attentions = [patches.len(), patches.len().isqrt() + 1].map(|window| {
+    let windows = [patches.len(), patches.len().isqrt() + 1];
+    let scores: usize = windows.iter().flat_map(|window| patches.chunks(*window)).map(|part| part.len().pow(2)).sum();
+    let attentions = windows.map(|window| {
         TowerAttention::new(patches.chunks(window).map(Vec::from).collect(), dim, subject.kind, subject.device)
     });
 
@@ -28,5 +30,6 @@ pub fn attention(subject: &Subject) -> BuiltCase<'_> {
     let output = move |attention: &TowerAttention| -> Tensor {
         attention.forward([0, 1, 2].map(|part| projected.select(1, part)))
     };
-    Ok(Some(subject.case(move || Ok(attentions.iter().map(&output).collect()))))
+    let case = subject.case(move || Ok(attentions.iter().map(&output).collect()));
+    Ok(Some(case.computing(4 * scores * tower.hidden)))
 }

@@ -1,7 +1,8 @@
 //! Cases for the ops of scoring and training, each forward and backward.
 //!
 //! Each function makes random inputs and returns a closure that runs the op. The worker builds it once with the fast
-//! path and once without. `moved` counts the bytes that the op reads and writes, which give its bandwidth.
+//! path and once without. `moved` counts the bytes that the op reads and writes, which give its bandwidth, and
+//! `flops` counts the operations of its matrix products.
 
 use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Output};
 use rlhf_kernels::logp::Distributions;
@@ -62,10 +63,14 @@ pub fn rotary(subject: &Subject) -> BuiltCase<'_> {
     let positions: Vec<i64> = (0..subject.tokens).collect();
     let tables = RopeTables::new(&subject.config, &positions, subject.device);
     let mut qkv = subject.random(&[subject.tokens, op.shape.qkv() as i64]);
-    Ok(Some(subject.case(move || {
+    let pairs = tables.angles(&op).map_or(0, |[cos, _]| cos.numel()) * (op.shape.heads + op.shape.kv_heads);
+    let moved = 4 * pairs * subject.kind.elt_size_in_bytes();
+
+    let case = subject.case(move || {
         tables.rotate(&op, &mut qkv, 1.0);
         Ok(vec![qkv.shallow_clone()])
-    })))
+    });
+    Ok(Some(case.moving(moved)))
 }
 
 pub fn qk_norm_rope(subject: &Subject) -> BuiltCase<'_> {
@@ -92,14 +97,17 @@ pub fn qk_norm_rope(subject: &Subject) -> BuiltCase<'_> {
     let params = [(); 2].map(|()| Weight { matrix: Matrix::Dense(subject.random(&[dim])), term: None });
     let grads = [(); 2].map(|()| GradBuffer::Dense(subject.random_as(Kind::Float, &[dim])));
     let [mut qkv, mut d_qkv] = [(); 2].map(|()| subject.random(&[subject.tokens, op.shape.qkv() as i64]));
+    // Each pass reads and writes the queries and keys, and writes or reads their unnormed copy.
+    let moved = 6 * bytes(&qkv) / op.shape.qkv() * (op.shape.queries() + op.shape.keys());
 
-    Ok(Some(subject.case(move || {
+    let case = subject.case(move || {
         let unnormed = qk_norm::forward(&op, &params, &tables, &mut qkv, Mode::Training);
         let layer = (&params[..], &grads[..]);
         qk_norm::backward(&op, layer, &tables, unnormed.as_ref(), &mut d_qkv);
         let results = [&qkv, &d_qkv].map(Tensor::shallow_clone).into_iter();
         Ok(results.chain(grads.iter().map(GradBuffer::dense)).collect())
-    })))
+    });
+    Ok(Some(case.moving(moved)))
 }
 
 pub fn efficient_attention(subject: &Subject) -> BuiltCase<'_> {
@@ -153,13 +161,16 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
         (op, attention)
     };
     let variants = [(full, long_prompt), (full, short_prompt)].into_iter().chain(windowed);
+    // As FlashAttention counts them: two products in the forward pass, and five in the backward pass.
+    let scores: usize = variants.clone().map(|(op, prompt)| unmasked_scores(&packing(prompt), op.shape.window)).sum();
+    let flops = 7 * 2 * scores * op.shape.queries();
     let variants: Vec<_> = variants.map(packed).collect();
 
     let rope = RopeTables::new(&subject.config, &[0], subject.device);
     let qkv = subject.random(&[subject.tokens, op.shape.qkv() as i64]);
     let d_out = subject.random(&[subject.tokens, op.shape.queries() as i64]);
 
-    Ok(Some(subject.case(move || {
+    let case = subject.case(move || {
         let mut results = vec![];
         for (op, attention) in &variants {
             let (out, _, saved) = attention.forward(
@@ -174,7 +185,14 @@ fn attention(subject: &Subject) -> BuiltCase<'_> {
             results.extend([out, d_qkv]);
         }
         Ok(results)
-    })))
+    });
+    Ok(Some(case.computing(flops)))
+}
+
+/// The pairs of a query and a key that it attends to, for one head.
+fn unmasked_scores(branches: &[Branch], window: Option<usize>) -> usize {
+    let keys = branches.iter().flat_map(|branch| branch.position() + 1..=branch.position() + branch.tokens.len());
+    keys.map(|count| count.min(window.unwrap_or(count))).sum()
 }
 
 /// Two chunks of the vocabulary, joined with another rank's shard that has larger logits.

@@ -46,6 +46,8 @@ pub fn adamw_in_bytes(subject: &Subject) -> BuiltCase<'_> {
         moments: [(); 2].map(|()| Tensor::zeros([len], (Kind::Uint8, subject.device))),
         weights,
     };
+    // A step reads the gradient, reads and writes the weight and both moments, and writes the rounded weight.
+    let moved = 2 * (4 + 2 * (4 + 2) + 2) * len as usize;
 
     let case = subject.case(move || {
         for (count, gradient) in [(1, &first), (2, &second)] {
@@ -54,7 +56,7 @@ pub fn adamw_in_bytes(subject: &Subject) -> BuiltCase<'_> {
         let state = buffers.rounded.iter().chain([&buffers.weights]);
         Ok(state.map(Tensor::shallow_clone).collect())
     });
-    Ok(Some(case.within(5e-2)))
+    Ok(Some(case.within(5e-2).moving(moved)))
 }
 
 pub fn nf4(subject: &Subject) -> BuiltCase<'_> {
