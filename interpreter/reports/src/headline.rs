@@ -64,11 +64,9 @@ pub fn notes(forecast: &Forecast) -> Vec<String> {
         );
     }
 
-    if forecast.range.is_some_and(|range| !range.confirmed) {
-        lines.push(format!(
-            "time    about {}, calibrated on published step times of other systems; no real GPU has confirmed it",
-            duration(forecast.seconds)
-        ));
+    if let Some(range) = forecast.range {
+        let caveat = if range.confirmed { "" } else { "; no run on these devices has confirmed it" };
+        lines.push(format!("time    about {}, calibrated on one H200{caveat}", duration(forecast.seconds)));
     }
     lines
 }

@@ -32,7 +32,7 @@ pub fn plan_page(page: &PlanPage) -> String {
         Basis::Measured => "Forecast from timings measured on this type of device.",
     };
     let basis = match forecast.range.filter(|range| !range.confirmed) {
-        Some(_) => format!("{basis} No real GPU has confirmed this forecast."),
+        Some(_) => format!("{basis} No run on these devices has confirmed this forecast."),
         None => basis.into(),
     };
 

@@ -102,7 +102,7 @@ class Plan:
     spans: list[dict[str, Any]] = field(repr=False)  # the timeline of calls and weight transfers
     runners_up: list[dict[str, Any]] = field(repr=False)
     diagnostics: list[Diagnostic]
-    # On GPUs: `low` and `high` seconds, and whether a real GPU has `confirmed` them.
+    # On GPUs: `low` and `high` seconds, and whether runs on such devices have `confirmed` the cost model.
     range: dict[str, Any] | None = None
     host: dict[str, Any] | None = field(default=None, repr=False)  # loading, saving and offloading
     # Passes and weight traffic, by call and rank.

@@ -46,7 +46,7 @@ fn plan_needs_only_a_config_and_writes_a_usable_file() {
     let last = search.out.lines().last().unwrap_or_default();
     assert_contains(last, &[" s to ", "s per iteration, ", "% busy, peak ", "of 85.5 GB (estimated)"]);
     assert_contains(&search.out, &["device: \"h100-80g\"", "also tried"]);
-    assert_contains(&search.out, &["no real GPU has confirmed it", "loads 16.1 GB", "saves 112 GB"]);
+    assert_contains(&search.out, &["no run on these devices has confirmed it", "loads 16.1 GB", "saves 112 GB"]);
 
     let saved = scene.read("best.rlhf");
     let lists = scene.rlhf(&["graph", "large.rlhf", "--program", "--plan", "best.rlhf"]);
@@ -80,6 +80,9 @@ fn plan_estimates_and_draws_a_given_layout() {
     };
     assert!(seconds("t8") < seconds("p8"));
 
+    let measured = scene.rlhf(&["plan", "large.rlhf", "--on", "h200"]);
+    assert_contains(&measured.out, &["calibrated on one H200\n"]);
+
     let given = ["--on", "2x4:h200", "--layout", "t4p2", "--output", "plan.rlhf"];
     let ran = scene.rlhf(&[&["plan", "large.rlhf"], &given[..]].concat());
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -88,7 +91,10 @@ fn plan_estimates_and_draws_a_given_layout() {
     let files = ["--html", "plan.html", "--svg", "plan.svg"];
     let ran = scene.rlhf(&[&["plan", "large.rlhf", "--on", "2x8:h200"], &files[..]].concat());
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert_contains(&scene.read("plan.html"), &["<!DOCTYPE html>", "train policy", "No real GPU has confirmed"]);
+    assert_contains(
+        &scene.read("plan.html"),
+        &["<!DOCTYPE html>", "train policy", "No run on these devices has confirmed"],
+    );
     assert_contains(&scene.read("plan.svg"), &["<svg", "roll"]);
 }
 
@@ -334,7 +340,7 @@ fn partial_rollouts_are_advised_where_devices_wait_for_long_responses() {
 #[test]
 fn manual_shows_a_plan_as_printed() {
     let read = |name: &str| std::fs::read_to_string(rlhf_test_support::root().join(name)).expect("it is text");
-    let page = read("docs/results/gpu-estimates.md");
+    let page = read("docs/results/gpus.md");
     let mut lines = page.lines().skip_while(|line| !line.starts_with("$ rlhf plan")).take_while(|line| *line != "```");
 
     let scene = Scene::scripted();

@@ -88,7 +88,7 @@ impl Plan {
         self.forecast.seconds
     }
 
-    /// Returns the likely range of that time on GPUs, where no run has confirmed the forecast; `None` on CPUs.
+    /// Returns the likely range of that time on GPUs; `None` on CPUs.
     pub fn seconds_range(&self) -> Option<std::ops::RangeInclusive<f64>> {
         self.forecast.range.map(|range| range.low..=range.high)
     }

@@ -35,12 +35,18 @@ pub struct DeviceSpec {
     pub efficiency: f64,
     /// Efficiency of the experts' grouped GEMMs, relative to dense matmuls.
     pub grouped_efficiency: f64,
+    /// Efficiency of attention outside decoding, relative to dense matmuls.
+    #[serde(default = "former_attention_efficiency")]
+    pub attention_efficiency: f64,
     /// Bytes of memory.
     pub memory: u64,
     /// Memory bandwidth, bytes per second.
     pub bandwidth: f64,
-    /// Fraction of that bandwidth that kernels reach.
+    /// Fraction of that bandwidth that kernels reach when they stream weights or the KV cache.
     pub bandwidth_efficiency: f64,
+    /// Efficiency of norms, activations and RoPE, relative to streaming.
+    #[serde(default = "one")]
+    pub elementwise_efficiency: f64,
     /// Fixed device time per kernel in seconds, in addition to its FLOPs and memory traffic.
     pub kernel: f64,
     /// Seconds that the host takes to launch a kernel outside a CUDA graph.
@@ -83,6 +89,15 @@ fn half() -> f64 {
     0.5
 }
 
+fn one() -> f64 {
+    1.0
+}
+
+/// The value for all devices in runs that do not store one.
+fn former_attention_efficiency() -> f64 {
+    0.6
+}
+
 /// An interconnect between devices.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Link {
@@ -104,49 +119,66 @@ const MIB: f64 = (1 << 20) as f64;
 const GIGABIT: f64 = GB / 8.0;
 
 /// Known devices: bytes of memory, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, the bandwidths of NVLink (one direction, as
-/// all-reduces reach it), of the network and of the host link in GB/s, host memory per device in GB, the efficiency of matmuls,
-/// and the number of multiprocessors.
+/// all-reduces reach it), of the network and of the host link in GB/s, host memory per device in GB, and the number of
+/// multiprocessors.
 ///
 /// Memory is the total that `nvidia-smi` reports; the "GB" of a product's name are nearer to GiB, less what ECC takes.
 /// Peaks are the vendor's for dense matmuls; the network is one 200 Gb/s (Ampere) or 400 Gb/s adapter per device. The first six
-/// have PCIe in place of NVLink; their links, hosts and efficiency are assumptions, since no published step has calibrated them.
+/// have PCIe in place of NVLink; their links and hosts are assumptions.
 #[rustfmt::skip]
-const KINDS: [(&str, [f64; 10]); 16] = [
-    ("t4", [15360.0 * MIB, 8.1, 8.1, 320.0, 6.0, 3.125, 10.0, 16.0, AMPERE, 40.0]),
-    ("l4", [23034.0 * MIB, 121.0, 30.3, 300.0, 12.0, 3.125, 20.0, 48.0, AMPERE, 58.0]),
-    ("a10", [23028.0 * MIB, 125.0, 31.2, 600.0, 12.0, 3.125, 20.0, 48.0, AMPERE, 72.0]),
-    ("l40s", [46068.0 * MIB, 362.0, 91.6, 864.0, 12.0, 3.125, 20.0, 96.0, AMPERE, 142.0]),
-    ("rtx4090", [24564.0 * MIB, 165.2, 82.6, 1008.0, 12.0, 3.125, 20.0, 48.0, AMPERE, 128.0]),
-    ("rtx5090", [32607.0 * MIB, 209.5, 104.8, 1792.0, 24.0, 3.125, 45.0, 64.0, AMPERE, 170.0]),
-    ("a100-40g", [40960.0 * MIB, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, AMPERE, 108.0]),
-    ("a100-80g", [81920.0 * MIB, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, AMPERE, 108.0]),
-    ("a800", [81920.0 * MIB, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, AMPERE, 108.0]),
-    ("h20", [97871.0 * MIB, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, H20, 78.0]),
-    ("h100-80g", [81559.0 * MIB, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, HOPPER, 132.0]),
-    ("h800", [81559.0 * MIB, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, HOPPER, 132.0]),
-    ("h200", [143771.0 * MIB, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, HOPPER, 132.0]),
-    ("b200", [183359.0 * MIB, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, BLACKWELL, 148.0]),
-    ("gb200", [189471.0 * MIB, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, BLACKWELL, 148.0]),
+const KINDS: [(&str, [f64; 9], Efficiency); 16] = [
+    ("t4", [15360.0 * MIB, 8.1, 8.1, 320.0, 6.0, 3.125, 10.0, 16.0, 40.0], LOW_POWER),
+    ("l4", [23034.0 * MIB, 121.0, 30.3, 300.0, 12.0, 3.125, 20.0, 48.0, 58.0], LOW_POWER),
+    ("a10", [23028.0 * MIB, 125.0, 31.2, 600.0, 12.0, 3.125, 20.0, 48.0, 72.0], LOW_POWER),
+    ("l40s", [46068.0 * MIB, 362.0, 91.6, 864.0, 12.0, 3.125, 20.0, 96.0, 142.0], LOW_POWER),
+    ("rtx4090", [24564.0 * MIB, 165.2, 82.6, 1008.0, 12.0, 3.125, 20.0, 48.0, 128.0], AMPERE),
+    ("rtx5090", [32607.0 * MIB, 209.5, 104.8, 1792.0, 24.0, 3.125, 45.0, 64.0, 170.0], AMPERE),
+    ("a100-40g", [40960.0 * MIB, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, 108.0], AMPERE),
+    ("a100-80g", [81920.0 * MIB, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, 108.0], AMPERE),
+    ("a800", [81920.0 * MIB, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, 108.0], AMPERE),
+    ("h20", [97871.0 * MIB, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, 78.0], H20),
+    ("h100-80g", [81559.0 * MIB, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, 132.0], HOPPER),
+    ("h800", [81559.0 * MIB, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, 132.0], HOPPER),
+    ("h200", [143771.0 * MIB, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, 132.0], HOPPER),
+    ("b200", [183359.0 * MIB, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, 148.0], BLACKWELL),
+    ("gb200", [189471.0 * MIB, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, 148.0], BLACKWELL),
     // A core with AVX-512: bf16 through AMX or vector instructions, and a share of the memory.
-    ("cpu", [8.0 * GB, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.55, 0.0]),
+    ("cpu", [8.0 * GB, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.0], CPU),
 ];
 
-// The constants of GPUs, calibrated on the published steps that `bench/yardstick` lists as its calibration set. Those are
-// steps of other systems, so the constants include their overheads.
+/// The speed of a generation's tensor cores in real layers.
+#[derive(Clone, Copy)]
+struct Efficiency {
+    /// [`DeviceSpec::efficiency`].
+    matmul: f64,
+    /// [`DeviceSpec::attention_efficiency`].
+    attention: f64,
+}
 
-/// [`DeviceSpec::efficiency`], by generation. The H20 has few tensor cores for its memory, and keeps them busy.
-const AMPERE: f64 = 0.45;
-const HOPPER: f64 = 0.42;
-const H20: f64 = 0.7;
-/// No step on Blackwell is in the calibration set. The best matmuls reach 73 % of the peak on a GB200 and 80 % on an H100
-/// (Bekman, Machine Learning Engineering).
-const BLACKWELL: f64 = HOPPER * 0.73 / 0.80;
-/// [`DeviceSpec::grouped_efficiency`].
-const GROUPED_EFFICIENCY: f64 = 0.2;
-/// [`DeviceSpec::bandwidth_efficiency`].
-const BANDWIDTH_EFFICIENCY: f64 = 0.6;
-/// [`DeviceSpec::kernel`].
-const KERNEL: f64 = 14e-6;
+// The constants of GPUs come from the kernel times of the fitted jobs in `tests/it/measured.rs`, which ran on one H200. Other
+// generations are scaled by their best matmuls, which reach 87 % of the peak on an A100, 80 % on an H100 and 73 % on a GB200
+// (Bekman, Machine Learning Engineering).
+
+/// FlashAttention 2 does not use the matrix instructions that Hopper introduced.
+const HOPPER: Efficiency = Efficiency { matmul: 0.72, attention: 0.43 };
+/// FlashAttention 2 reaches 50 to 73 % of an A100's peak (Dao, 2023). GeForce cards are assumed to be alike.
+const AMPERE: Efficiency = Efficiency { matmul: HOPPER.matmul * 0.87 / 0.80, attention: 0.8 };
+/// Attention is assumed to be as fast per multiprocessor as on Hopper.
+const BLACKWELL: Efficiency = Efficiency { matmul: HOPPER.matmul * 0.73 / 0.80, attention: 0.23 };
+/// An assumption: the H20 has few tensor cores for its memory, and keeps them busy.
+const H20: Efficiency = Efficiency { matmul: 0.85, ..AMPERE };
+/// An assumption: the power limit of a server's PCIe card lowers its clock under load.
+const LOW_POWER: Efficiency = Efficiency { matmul: 0.6, ..AMPERE };
+const CPU: Efficiency = Efficiency { matmul: 0.55, attention: 0.6 };
+
+/// [`DeviceSpec::grouped_efficiency`]: the mean over the forward pass and both gradients.
+const GROUPED_EFFICIENCY: f64 = 0.65;
+/// [`DeviceSpec::bandwidth_efficiency`]: that of a large copy.
+const BANDWIDTH_EFFICIENCY: f64 = 0.87;
+/// [`DeviceSpec::elementwise_efficiency`]. It includes the copies around attention.
+const ELEMENTWISE_EFFICIENCY: f64 = 0.35;
+/// [`DeviceSpec::kernel`]: the mean over a decode step's kernels, with the gaps between them.
+const KERNEL: f64 = 4.2e-6;
 
 /// [`DeviceSpec::launch`]: calling one of libtorch's operators takes 2 to 7 µs on a CPU, and the driver as much again.
 const LAUNCH: f64 = 15e-6;
@@ -154,19 +186,21 @@ const LAUNCH: f64 = 15e-6;
 impl DeviceSpec {
     /// Looks up a known device by name.
     pub fn named(name: &str) -> Option<DeviceSpec> {
-        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host, host_memory, efficiency, _]) =
-            KINDS.into_iter().find(|(known, _)| *known == name)?;
+        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host, host_memory, _], efficiency) =
+            KINDS.into_iter().find(|(known, ..)| *known == name)?;
         let link = |bandwidth: f64, latency: f64| Link { bandwidth: bandwidth * GB, latency };
 
         let gpu = DeviceSpec {
             name: name.into(),
             flops: flops * 1e12,
             f32_share: f32_flops / flops,
-            efficiency,
+            efficiency: efficiency.matmul,
             grouped_efficiency: GROUPED_EFFICIENCY,
+            attention_efficiency: efficiency.attention,
             memory: memory as u64,
             bandwidth: bandwidth * GB,
             bandwidth_efficiency: BANDWIDTH_EFFICIENCY,
+            elementwise_efficiency: ELEMENTWISE_EFFICIENCY,
             kernel: KERNEL,
             launch: LAUNCH,
             inside: link(inside, 4e-6),
@@ -187,6 +221,7 @@ impl DeviceSpec {
         Some(DeviceSpec {
             grouped_efficiency: 1.0,
             bandwidth_efficiency: 1.0,
+            elementwise_efficiency: 1.0,
             kernel: 0.0,
             launch: 2e-6,
             disk: 0.5 * GB,
@@ -201,12 +236,12 @@ impl DeviceSpec {
     pub fn like(product: &str, memory: u64, multiprocessors: Option<u32>) -> Option<DeviceSpec> {
         let product = product.to_lowercase();
         let has_word = |word: &str| product.split([' ', '-']).any(|part| part == word);
-        let candidates = KINDS.iter().filter(|(name, [.., known_multiprocessors])| {
+        let candidates = KINDS.iter().filter(|(name, [.., known_multiprocessors], _)| {
             let model = name.split('-').next().unwrap_or(name);
             let is_whole = multiprocessors.is_none_or(|count| f64::from(count) >= *known_multiprocessors);
             *name != DeviceSpec::HOST && has_word(model.trim_start_matches("rtx")) && is_whole
         });
-        let (name, _) = candidates.min_by_key(|(_, [known_memory, ..])| memory.abs_diff(*known_memory as u64))?;
+        let (name, ..) = candidates.min_by_key(|(_, [known_memory, ..], _)| memory.abs_diff(*known_memory as u64))?;
         DeviceSpec::named(name)
     }
 
@@ -245,7 +280,7 @@ impl DeviceSpec {
 
     /// The names of all known devices.
     pub fn names() -> String {
-        KINDS.map(|(name, _)| name).join(", ")
+        KINDS.map(|(name, ..)| name).join(", ")
     }
 }
 
@@ -299,6 +334,11 @@ impl Cluster {
             Some(products) => format!("{} machines with {products}", self.nodes),
             None => self.to_string(),
         }
+    }
+
+    /// Whether forecasts have been compared with runs on such a cluster.
+    pub fn is_confirmed(&self) -> bool {
+        self.ranks() == 1 && self.device.name == "h200"
     }
 
     /// Total number of devices.

@@ -27,12 +27,21 @@ const EXPOSED: f64 = 0.3;
 const INPUT_PROJECTIONS: f64 = 2.0 / 3.0;
 /// Kernels that each further chunk of an MoE's token exchange adds to a forward pass. A backward pass has twice as many.
 const CHUNK_KERNELS: f64 = 14.0;
+/// The time of a GPU's sampler with top-p, relative to that without a filter. It was measured on flat distributions, which are
+/// the slowest.
+const TOP_P_SLOWDOWN: f64 = 6.0;
+/// Queries for which a GPU's decode attention reads a page of the KV cache once.
+const QUERIES_PER_READ: u64 = 16;
 
-// The host's work, during which the device waits. The times are those of one core of an AMD EPYC.
+// The host's work, during which the device waits. The times are those of one core of a server's CPU.
 
 /// Seconds per pass, to pack its tokens and plan its attention, or to evaluate its loss.
 const HOST_PER_PASS: f64 = 0.5e-3;
-/// Seconds per decode step of a pipeline on GPUs, to fill and upload its tables. Without stages a round of steps shares them.
+/// Seconds per token of a pass on a GPU, to pack and upload it and to fetch its results.
+const HOST_PER_TOKEN: f64 = 0.8e-6;
+/// Seconds per round of decode steps on a GPU, to read its tokens and to fill and upload the tables of the next.
+const HOST_PER_ROUND: f64 = 1.2e-3;
+/// Seconds per decode step of a pipeline on GPUs, which has no rounds.
 const HOST_PER_STEP: f64 = 0.3e-3;
 /// Seconds per response token to evaluate and differentiate a loss.
 const LOSS_PER_TOKEN: f64 = 70e-9;
@@ -85,7 +94,13 @@ impl Costs<'_> {
         let lora = graph.model(model).lora.as_ref();
         let cost = CallCost {
             cluster: self.cluster,
-            shard: Roofline { device: &self.cluster.device, shape, dtype: self.workload.dtype(model), layout },
+            shard: Roofline {
+                device: &self.cluster.device,
+                shape,
+                dtype: self.workload.dtype(model),
+                layout,
+                has_adapters: lora.is_some(),
+            },
             first: mesh.first,
             adapters: lora.map(|lora| RankAdapters::new(shape, lora, &layout)),
             base: graph.lora(model).map_or(Base::Full, |lora| lora.base),
@@ -103,7 +118,7 @@ impl Costs<'_> {
             Work::Generate(_) => {
                 let concurrent = layout.decode.unwrap_or(limits.decoding as usize);
                 let replicas = rows.sampling(layout.dp, concurrent);
-                let seconds = replicas.iter().map(|replica| cost.generate(replica, logits));
+                let seconds = replicas.iter().map(|replica| cost.generate(rows, replica, logits));
                 seconds.fold(0.0, f64::max) + agreement
             }
             Work::Score(_, head) => {
@@ -186,7 +201,7 @@ impl CallCost<'_> {
 
     /// Seconds that one replica samples: gathering its weights under ZeRO-3, prefill, decoding, and the host's work on
     /// the responses.
-    fn generate(&self, replica: &Sampling, logits: LogitsExchange) -> f64 {
+    fn generate(&self, rows: &Rows, replica: &Sampling, logits: LogitsExchange) -> f64 {
         let is_host = self.cluster.device.is_host();
         let largest = if is_host { memory::CPU_PREFILL_TOKENS } else { memory::GPU_PREFILL_TOKENS };
         let count = (replica.prefill.tokens / largest as f64).ceil().max(1.0);
@@ -199,15 +214,24 @@ impl CallCost<'_> {
             host: HOST_PER_PASS,
         });
 
+        let cache_reads = self.cache_reads(replica);
+        let filter = if rows.has_top_p && !is_host { TOP_P_SLOWDOWN - 1.0 } else { 0.0 };
+        let host_per_step = match self.layout().pp {
+            _ if is_host => 0.0,
+            1 => HOST_PER_ROUND / ROUND as f64,
+            _ => HOST_PER_STEP,
+        };
         let step = |(count, batch): &(f64, PassWork)| {
             // Each stage works on a micro-batch, and reads its weights again for each.
             let micro_batches = (self.layout().pp as f64).min(batch.tokens).max(1.0);
-            let micro_batch = *batch * micro_batches.recip();
+            let micro_batch = PassWork { pairs: cache_reads * batch.pairs, ..*batch } * micro_batches.recip();
             let (all_stages, slowest) = self.stages(&StageCost {
                 layer: self.layer(Op::Decode, micro_batch),
-                head: self.shard.seconds(Op::Sample, micro_batch) + self.logits_exchange(micro_batch, logits),
+                head: self.shard.seconds(Op::Sample, micro_batch)
+                    + filter * self.shard.sampler(micro_batch.tokens)
+                    + self.logits_exchange(micro_batch, logits),
                 transfer: self.stage_transfer(micro_batch),
-                host: if is_host || self.layout().pp == 1 { 0.0 } else { HOST_PER_STEP },
+                host: host_per_step,
             });
             count * all_stages.max(micro_batches * slowest)
         };
@@ -217,20 +241,37 @@ impl CallCost<'_> {
         gather + prefill + replica.steps.iter().map(step).sum::<f64>() + host
     }
 
+    /// The fraction of decoding's query-key pairs that read the KV cache. On a GPU, a group's responses read their prompt together.
+    fn cache_reads(&self, replica: &Sampling) -> f64 {
+        let shape = self.shard.shape;
+        // Latent attention is bound by its products, which are not shared.
+        if self.cluster.device.is_host() || shape.passes.latent.is_some() {
+            return 1.0;
+        }
+
+        let responses_per_read = (QUERIES_PER_READ * shape.kv_heads / shape.heads) as f64;
+        let readers = replica.responses_per_prompt.min(responses_per_read).max(1.0);
+        1.0 - replica.prompt_share * (1.0 - readers.recip())
+    }
+
+    /// Seconds of the host's work on the tokens of a pass. A CPU's own times include it.
+    fn packing(&self, pass: PassWork) -> f64 {
+        if self.cluster.device.is_host() { 0.0 } else { pass.tokens * HOST_PER_TOKEN }
+    }
+
     /// Seconds of forward passes without a gradient.
     fn score(&self, passes: &Passes, head: Head) -> f64 {
         self.pipeline(passes, 1.0, |pass| StageCost {
             layer: self.overlapped(self.layer(Op::Forward, pass), self.weight_gather()),
             head: self.head(Op::Head, pass, head),
             transfer: self.stage_transfer(pass),
-            host: HOST_PER_PASS,
+            host: HOST_PER_PASS + self.packing(pass),
         })
     }
 
     /// Seconds of an update's forward and backward passes, its gradient reduction and its optimizer step.
     fn update(&self, passes: &Passes, head: Head) -> f64 {
         let layout = self.layout();
-        let backward_share = self.share_of(Op::Backward);
         let backward = |pass| {
             let recomputation = if layout.recompute { self.layer(Op::Forward, pass) } else { 0.0 };
             recomputation + self.layer(Op::Backward, pass)
@@ -242,9 +283,9 @@ impl CallCost<'_> {
         let seconds = self.pipeline(passes, passes.stalls, |pass| StageCost {
             layer: self.overlapped(self.layer(Op::Forward, pass), self.weight_gather())
                 + self.overlapped(backward(pass), self.weight_gather() + per_pass),
-            head: self.head(Op::Head, pass, head) + backward_share * self.head(Op::HeadBackward, pass, head),
+            head: self.head(Op::Head, pass, head) + self.head(Op::HeadBackward, pass, head),
             transfer: 2.0 * self.stage_transfer(pass),
-            host: 2.0 * HOST_PER_PASS + pass.outputs * layout.cp as f64 * LOSS_PER_TOKEN,
+            host: 2.0 * HOST_PER_PASS + self.packing(pass) + pass.outputs * layout.cp as f64 * LOSS_PER_TOKEN,
         });
 
         let step = |parameters| self.shard.seconds(Op::Optimizer, PassWork::decoding(parameters, 0.0));
@@ -354,7 +395,7 @@ impl CallCost<'_> {
         }
 
         let collective_kernels = if layout.tp > 1 { all_reduces } else { 0.0 };
-        let kernels = self.share_of(op) * self.shard.kernels(op) + collective_kernels;
+        let kernels = self.shard.kernels(op) + collective_kernels;
         // An MoE is captured only with its bf16 kernels, and sparse attention never.
         let has_kernels =
             (shape.experts == 0 || self.shard.dtype == Dtype::Bf16) && shape.extras().dense_tokens.is_none();
@@ -366,12 +407,7 @@ impl CallCost<'_> {
             let stall = if op == Op::Backward { 0.0 } else { launches / 2.0 };
             traffic += shape.passes.moe_layers as f64 / layers * (self.token_exchange(op, pass) + stall);
         }
-        (self.share_of(op) * self.shard.seconds(op, pass) + traffic).max(launches)
-    }
-
-    /// The fraction of a layer's operation that is computed. LoRA skips the weight gradients, which are half of the backward pass.
-    fn share_of(&self, op: Op) -> f64 {
-        if op == Op::Backward && self.adapters.is_some() { 0.5 } else { 1.0 }
+        (self.shard.seconds(op, pass) + traffic).max(launches)
     }
 
     /// Seconds of a layer's tensor-parallel collectives that its backward pass hides, given those of one all-reduce.
@@ -393,7 +429,7 @@ impl CallCost<'_> {
 
         // The reduction is a reduce-scatter, and a block without experts gathers its input beside the gradients of its last projection.
         let gathers = 2.0 - self.shard.shape.passes.moe_layers as f64 / self.shard.shape.layers as f64;
-        let last_projections = 2.0 * self.share_of(Op::Backward) * (1.0 - INPUT_PROJECTIONS) * dense;
+        let last_projections = self.shard.gradients() * (1.0 - INPUT_PROJECTIONS) * dense;
         self.overlap_saving(weight_gradients, blocks * all_reduce / 2.0)
             + self.overlap_saving(last_projections, gathers * all_reduce / 2.0)
     }
@@ -424,10 +460,10 @@ impl CallCost<'_> {
 
     /// Seconds of the LM head, which computes logits for response tokens only.
     ///
-    /// Under `tp` a pass also sums its embeddings, or the gradient of its last states. The calibrated constants of GPUs include that.
+    /// Under `tp` a pass also sums its embeddings, or the gradient of its last states.
     fn head(&self, op: Op, pass: PassWork, head: Head) -> f64 {
         let bytes = pass.tokens * self.shard.shape.hidden as f64 * self.shard.element_size();
-        let sum = if self.cluster.device.is_host() { self.group(1, self.layout().tp).all_reduce(bytes) } else { 0.0 };
+        let sum = self.group(1, self.layout().tp).all_reduce(bytes);
         match head {
             Head::Vocabulary => sum + self.shard.seconds(op, PassWork::decoding(pass.outputs, 0.0)),
             Head::Scalar => sum,

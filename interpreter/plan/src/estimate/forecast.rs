@@ -21,7 +21,8 @@ use crate::placement::Placement;
 /// Version of the JSON form of [`Forecast`].
 pub const FORMAT_VERSION: u32 = rlhf_formats::versions::FORECAST;
 
-/// The range of a GPU forecast, as factors of its estimate. Most of the published steps of `bench/yardstick` lie within it.
+/// The range of a GPU forecast, as factors of its estimate. It is an assumption, and wider upwards because a forecast
+/// leaves out some of the host's work and any slow rank.
 pub const RANGE: [f64; 2] = [0.7, 1.6];
 
 /// One iteration of the step under a plan.
@@ -75,7 +76,7 @@ pub struct TimeRange {
     pub low: f64,
     /// The upper end.
     pub high: f64,
-    /// Whether runs of rlhf on real GPUs have confirmed the cost model. None has.
+    /// Whether runs on such a cluster have confirmed the cost model.
     pub confirmed: bool,
 }
 
@@ -251,7 +252,7 @@ impl Forecast {
             range: (!cluster.device.is_host()).then_some(TimeRange {
                 low: RANGE[0] * seconds,
                 high: RANGE[1] * seconds,
-                confirmed: false,
+                confirmed: cluster.is_confirmed(),
             }),
             micro_batch_tokens: pass_tokens.training,
             host: Some(host),

@@ -12,8 +12,8 @@ use crate::estimate::rows::PassWork;
 use crate::layout::Layout;
 use crate::shape::ModelShape;
 
-/// Efficiency of attention relative to dense matmuls.
-const ATTENTION_EFFICIENCY: f64 = 0.6;
+/// The backward pass of attention, norms and activations, relative to their forward pass. It also recomputes their results.
+const RECOMPUTING_BACKWARD: f64 = 2.5;
 /// Rows of the busiest rank over the mean, where ranks hold whole experts.
 const IMBALANCE: f64 = 1.2;
 /// The fixed cost of a tile of a grouped GEMM, as further width of an expert. It is assumed to be one tile's width.
@@ -24,11 +24,15 @@ const RESIDUAL_ACCESSES: f64 = 10.0;
 const ROUTED_ACCESSES: f64 = 4.0;
 /// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
 const BYTES_PER_LOGIT: f64 = 16.0;
+/// Seconds per logit in which a GPU samples one row. A row has one thread block, so a few rows take as long as one.
+const SAMPLER_PER_LOGIT: f64 = 0.45e-9;
 /// Bytes that the optimizer moves per parameter: gradient, weights and moments are read, the last two written.
 const UPDATE_BYTES: f64 = 28.0;
 /// Kernels of a dense layer and of an MoE layer, as `bench/dry` counts them: in a decode step, and in a forward pass.
 const DECODE_KERNELS: [f64; 2] = [10.0, 16.0];
 const FORWARD_KERNELS: [f64; 2] = [17.0, 33.0];
+/// Kernels that LoRA adds to a layer: two matmuls for each of four fused projections.
+const ADAPTER_KERNELS: f64 = 8.0;
 /// Launches of an op without a kernel, and its passes over its inputs and its output: a rough mean over those ops.
 const FUNCTION_KERNELS: f64 = 8.0;
 const FUNCTION_ACCESSES: f64 = 6.0;
@@ -40,6 +44,8 @@ pub(super) struct Roofline<'r> {
     pub shape: &'r ModelShape,
     pub dtype: Dtype,
     pub layout: Layout,
+    /// Whether the model has LoRA adapters, and so a frozen base.
+    pub has_adapters: bool,
 }
 
 impl Roofline<'_> {
@@ -51,6 +57,7 @@ impl Roofline<'_> {
                 shape: if point.shape == self.shape.stored() { self.shape } else { &point.shape },
                 dtype: point.dtype,
                 layout: Layout::default(),
+                has_adapters: false,
                 ..*self
             };
             measured.specified(op, PassWork::decoding(point.size, point.size * point.context))
@@ -69,7 +76,7 @@ impl Roofline<'_> {
     /// Seconds of the vision tower for the images of a mean prompt. Every rank runs the whole tower.
     pub fn tower(&self) -> f64 {
         self.shape.passes.tower.map_or(0.0, |tower| {
-            self.matmul(tower.products as f64 + tower.attention_products as f64 / ATTENTION_EFFICIENCY, 0.0)
+            self.matmul(tower.products as f64 + tower.attention_products as f64 / self.device.attention_efficiency, 0.0)
         })
     }
 
@@ -77,11 +84,23 @@ impl Roofline<'_> {
     pub fn kernels(&self, op: Op) -> f64 {
         let kind = usize::from(self.shape.experts > 0);
         let functions = FUNCTION_KERNELS * self.shape.extras().functions as f64 / self.shape.layers as f64;
+        let adapters = if self.has_adapters { ADAPTER_KERNELS } else { 0.0 };
         match op {
-            Op::Decode => DECODE_KERNELS[kind] + functions,
-            Op::Backward => 2.0 * (FORWARD_KERNELS[kind] + functions),
-            _ => FORWARD_KERNELS[kind] + functions,
+            Op::Decode => DECODE_KERNELS[kind] + functions + adapters,
+            Op::Backward => self.gradients() * (FORWARD_KERNELS[kind] + functions) + 2.0 * adapters,
+            _ => FORWARD_KERNELS[kind] + functions + adapters,
         }
+    }
+
+    /// Matmuls of the backward pass for each of the forward pass: the input's gradient, and the weight's unless it is frozen.
+    pub fn gradients(&self) -> f64 {
+        if self.has_adapters { 1.0 } else { 2.0 }
+    }
+
+    /// Seconds to sample one token for each of `rows` from their logits, without a filter.
+    pub fn sampler(&self, rows: f64) -> f64 {
+        let one_row = if self.device.is_host() { 0.0 } else { self.shape.vocab as f64 * SAMPLER_PER_LOGIT };
+        self.softmax(rows).max(one_row)
     }
 
     /// Bytes of a weight or an activation.
@@ -91,25 +110,26 @@ impl Roofline<'_> {
 
     /// Seconds of an operation, from the device's specification.
     fn specified(&self, op: Op, pass: PassWork) -> f64 {
-        let shape = self.shape;
-        let tp = self.layout.tp as f64;
+        let head = || {
+            let weights = self.shape.vocab as f64 / self.layout.tp as f64 * self.shape.hidden as f64;
+            self.matmul(pass.tokens * weights, weights * self.element_size())
+        };
         match op {
-            Op::Forward | Op::Prefill | Op::Decode => self.layer(op, pass, self.element_size()),
-            // The backward pass reads the weights, and also accumulates their gradient in f32.
-            Op::Backward => 2.0 * self.layer(Op::Forward, pass, self.element_size() / 2.0 + F32 as f64),
-            Op::Head | Op::Sample => {
-                let vocab = shape.vocab as f64 / tp;
-                let weights = vocab * shape.hidden as f64;
-                self.matmul(pass.tokens * weights, weights * self.element_size())
-                    + pass.tokens * vocab * BYTES_PER_LOGIT / self.bandwidth()
-            }
-            Op::HeadBackward => 2.0 * self.specified(Op::Head, pass),
+            Op::Forward | Op::Backward | Op::Prefill | Op::Decode => self.layer(op, pass),
+            Op::Head => head() + self.softmax(pass.tokens),
+            Op::Sample => head() + self.sampler(pass.tokens),
+            Op::HeadBackward => self.gradients() * self.specified(Op::Head, pass),
             Op::Optimizer => pass.tokens * UPDATE_BYTES / self.bandwidth(),
         }
     }
 
-    /// Seconds of a mean layer that moves `weight_bytes` for each weight that it uses.
-    fn layer(&self, op: Op, pass: PassWork, weight_bytes: f64) -> f64 {
+    /// Seconds of the softmax over this rank's logits of `rows` tokens.
+    fn softmax(&self, rows: f64) -> f64 {
+        rows * self.shape.vocab as f64 / self.layout.tp as f64 * BYTES_PER_LOGIT / self.bandwidth()
+    }
+
+    /// Seconds of a mean layer.
+    fn layer(&self, op: Op, pass: PassWork) -> f64 {
         let shape = self.shape;
         let layout = &self.layout;
         let tokens = pass.tokens;
@@ -120,6 +140,9 @@ impl Roofline<'_> {
         let heads = (shape.heads * shape.head_dim) as f64;
         let kv = (shape.kv_heads * shape.head_dim) as f64;
 
+        // The backward pass reads the weights, and also accumulates their gradient in f32.
+        let has_weight_gradients = op == Op::Backward && !self.has_adapters;
+        let weight_bytes = if has_weight_gradients { size / 2.0 + F32 as f64 } else { size };
         let matmuls = self.dense_matmuls(tokens, weight_bytes) + self.expert_matmuls(tokens, weight_bytes);
 
         // Attention takes time per query-key pair. Layers with a sliding window skip the pairs outside it.
@@ -132,6 +155,7 @@ impl Roofline<'_> {
         let widening =
             if op == Op::Decode { 0.0 } else { shape.extras().full_head_dim as f64 / shape.head_dim as f64 - 1.0 };
         let pairs = pairs + widening * pass.pairs * full_layers / layers;
+        let efficiency = self.device.attention_efficiency;
         let attention = pairs
             * match op {
                 // Each new token reads all the keys and values that it sees.
@@ -139,15 +163,15 @@ impl Roofline<'_> {
                     // All heads multiply the same latents, which can take longer than reading them.
                     let products = (2 * shape.heads * shape.passes.latent.unwrap_or(0)) as f64 / tp;
                     self.matmul(
-                        products / ATTENTION_EFFICIENCY,
+                        products / efficiency,
                         memory::cached_elements(shape, layout, self.device) as f64 * size,
                     )
                 }
                 // Beyond its budget, sparse attention computes all pairs in f32, and masks them.
                 _ if shape.extras().dense_tokens.is_some_and(|dense| 2.0 * pass.pairs > tokens * dense as f64) => {
-                    4.0 * heads / tp / (Roofline { dtype: Dtype::F32, ..*self }.flops() * ATTENTION_EFFICIENCY)
+                    4.0 * heads / tp / (Roofline { dtype: Dtype::F32, ..*self }.flops() * efficiency)
                 }
-                _ => 4.0 * heads / tp / (self.flops() * ATTENTION_EFFICIENCY),
+                _ => 4.0 * heads / tp / (self.flops() * efficiency),
             };
 
         // All other operations are memory-bound: count the elements that they read and write per token.
@@ -160,8 +184,18 @@ impl Roofline<'_> {
             Op::Decode => 2.0 * F32 as f64 * shape.state() as f64 / layers / tp,
             _ => 0.0,
         };
-        let memory_bound = tokens * ((residual + copies + inner) * size + states) / self.bandwidth();
-        matmuls + attention + memory_bound + self.kernels(op) * self.device.kernel
+        let activations = tokens * (residual + copies + inner) * size / self.bandwidth();
+        let elementwise = activations / self.device.elementwise_efficiency;
+        // LoRA's matmuls are so thin that they only stream the activations once more.
+        let adapters = if self.has_adapters { activations } else { 0.0 };
+
+        let work = match op {
+            Op::Backward => {
+                self.gradients() * matmuls + RECOMPUTING_BACKWARD * (attention + elementwise) + 2.0 * adapters
+            }
+            _ => matmuls + attention + elementwise + adapters + tokens * states / self.bandwidth(),
+        };
+        work + self.kernels(op) * self.device.kernel
     }
 
     /// Seconds of a mean layer's forward matmuls outside its routed experts.

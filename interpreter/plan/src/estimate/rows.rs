@@ -54,6 +54,10 @@ pub(crate) struct Sampling {
     pub prefill: PassWork,
     /// Numbers of decode steps, each with their mean size. The batch halves from one entry to the next.
     pub steps: Vec<(f64, PassWork)>,
+    /// The fraction of the steps' query-key pairs whose key is in a prompt.
+    pub prompt_share: f64,
+    /// The mean number of a prompt's responses that run at the same time.
+    pub responses_per_prompt: f64,
 }
 
 /// The tokens of a response that one call samples: all of them, except in a partial rollout.
@@ -104,6 +108,8 @@ pub(crate) struct Rows {
     staleness: Staleness,
     /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
     pub has_whole_groups: bool,
+    /// Whether the call samples with top-p from the whole vocabulary, that is, without top-k.
+    pub has_top_p: bool,
     /// The coupling of a `train` call's loss.
     coupling: Option<Coupling>,
     /// The share of each response of each priced batch, keyed by the number of shares.
@@ -157,6 +163,8 @@ impl Rows {
             trains: matches!(work, Work::Train(..)),
             has_whole_groups: coupling == Some(Coupling::Row)
                 || matches!(kind, NodeKind::Generate { with: Some(_), .. }),
+            has_top_p: matches!(kind, NodeKind::Generate { sampling, .. }
+                if sampling.truncation().is_some_and(|filters| filters.top_p.is_some() && filters.top_k.is_none())),
             coupling,
             scale: mean(&batches) / priced * beyond_table,
             longest_prompt: lengths.prompts.iter().max().map_or(0, |n| *n as usize),
@@ -354,6 +362,9 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
     let group = rows.group();
     let mut now = 0;
     let mut pairs = 0.0;
+    let mut prompt_pairs = 0.0;
+    // The steps for which each prompt is read: those of its longest response.
+    let mut prompt_steps: Vec<usize> = vec![];
     let mut prefill = PassWork::default();
     let mut previous_prefix = None;
     let mut cached_prefixes = BTreeSet::new();
@@ -365,6 +376,10 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
         let prefix = Some((response / group, start));
         let is_shared = previous_prefix == prefix;
         previous_prefix = prefix;
+        match prompt_steps.last_mut() {
+            Some(steps) if is_shared => *steps = sampled.max(*steps),
+            _ => prompt_steps.push(sampled),
+        }
 
         let mut cached = 0;
         for shared in rows.prefixes(response / group) {
@@ -382,6 +397,7 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
             };
         running.push(Reverse((now + sampled, prompt + sampled)));
         pairs += sampled as f64 * (prompt as f64 + sampled as f64 / 2.0);
+        prompt_pairs += sampled as f64 * (prompt - start) as f64;
     }
 
     let tail = running.into_sorted_vec();
@@ -409,7 +425,14 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
             (previous_end, left) = (end, later);
         }
     }
-    Sampling { prefill, steps }
+
+    let responses_per_prompt = prefill.outputs / prompt_steps.iter().sum::<usize>().max(1) as f64;
+    Sampling {
+        prefill,
+        steps,
+        prompt_share: prompt_pairs / f64::max(pairs, 1.0),
+        responses_per_prompt: responses_per_prompt.min(concurrent as f64),
+    }
 }
 
 impl Sampling {

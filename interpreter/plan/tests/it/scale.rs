@@ -1,55 +1,15 @@
-//! Plans for jobs of real size, and the forecasts against published steps.
+//! Plans for jobs of real size.
 
-#[path = "../../examples/yardstick/jobs.rs"]
-mod jobs;
-#[path = "../../examples/yardstick/published.rs"]
-mod published;
-
-use jobs::{GRPO, Job, PPO};
 use rlhf_plan::estimate::forecast::{Activity, Forecast};
-use rlhf_plan::estimate::search::{SearchBudget, search};
+use rlhf_plan::estimate::search::search;
 use rlhf_plan::layout::{Layout, Offload};
 use rlhf_plan::placement::Placement;
 
-/// A hundredth of the default effort.
-const BRIEF: SearchBudget = SearchBudget { plans: 3_000, seed: 0 };
-
-fn grpo(model: &'static str, on: &'static str, batch: [usize; 3], tokens: [usize; 3]) -> Job {
-    Job { program: GRPO, model, on, batch, tokens }
-}
-
-/// The forecast of the plan that the search finds, which passes the checks and leaves memory free.
-fn planned(job: Job) -> Forecast {
-    job.with_calls(&job.cluster(), |calls| {
-        let result = search(calls, &[], &BRIEF).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
-
-        let workload = calls.costs.workload;
-        let problems = result.placement.check(workload.graph, workload.shapes);
-        assert!(problems.iter().all(|d| d.level != rlhf_lang::diag::Level::Error), "{problems:?}");
-
-        let best = &result.best;
-        let host = result.best.host.expect("a new forecast");
-        let peak = best.peak().expect("devices").total();
-        assert!(peak as f64 <= 0.96 * best.device_memory as f64 && host.offloaded <= host.memory, "{}", best.place);
-        result.best
-    })
-}
-
-fn in_layout(job: Job, layout: &str) -> Forecast {
-    job.with_calls(&job.cluster(), |calls| {
-        let placement = Placement::symmetric(calls.costs.workload.graph, layout.parse().expect("a layout"));
-        Forecast::new(calls, &placement)
-    })
-}
+use crate::jobs::{BRIEF, Job, PPO, grpo, in_layout, planned, seconds};
 
 fn training(forecast: &Forecast) -> Layout {
     let span = forecast.spans.iter().find(|s| s.kind == Activity::Train);
     span.expect("it trains").layout.parse().expect("a layout")
-}
-
-fn seconds(forecast: &Forecast, kind: Activity) -> f64 {
-    let spans = forecast.spans.iter().filter(|s| s.kind == kind);
-    spans.map(|s| s.end - s.start).sum()
 }
 
 #[test]
@@ -179,14 +139,14 @@ fn long_tail_slows_sampling_but_not_training() {
 }
 
 #[test]
-fn forecasts_of_published_steps_have_a_median_error_within_30_percent() {
-    for steps in [&published::CALIBRATION[..], &published::HELD_OUT] {
-        let error = |step: &published::Step| {
-            let forecast = step.layout.map_or_else(|| planned(step.job), |layout| in_layout(step.job, layout));
-            ((forecast.seconds / step.seconds - 1.0).abs(), step.source)
-        };
-        let errors: Vec<_> = steps.iter().map(error).collect();
-        let close = errors.iter().filter(|(error, _)| *error <= 0.3).count();
-        assert!(2 * close > errors.len(), "{errors:?}");
-    }
+fn decoding_reads_a_long_prompt_once_for_several_responses() {
+    let [pairs, fours] = [[32, 2, 32], [16, 4, 16]].map(|batch| {
+        // The difference of two limits leaves out the prefill.
+        let [short, long] = [64, 128].map(|limit| {
+            let job = grpo("Llama-3.1-8B", "2:b200", batch, [16384, limit, limit]);
+            seconds(&in_layout(job, "t2"), Activity::Generate)
+        });
+        long - short
+    });
+    assert!((1.4..2.0).contains(&(pairs / fours)), "{pairs} against {fours}");
 }

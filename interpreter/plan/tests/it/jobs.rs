@@ -4,8 +4,11 @@ use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
+use rlhf_plan::estimate::forecast::{Activity, Forecast};
+use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
+use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
 /// GRPO as verl and NeMo RL run it: with a reference pass, and a pass for the old log-probabilities.
@@ -57,9 +60,8 @@ step over texts[B: PROMPTS], iterations: 1 {
 
 /// Layers, hidden size, heads, KV heads, MLP or expert width, experts (8 a token) and vocabulary. All heads have a size of 128.
 #[rustfmt::skip]
-const MODELS: [(&str, [u64; 7]); 8] = [
+const MODELS: [(&str, [u64; 7]); 7] = [
     ("Llama-2-7B", [32, 4096, 32, 32, 11008, 0, 32000]),
-    ("Qwen2-7B", [28, 3584, 28, 4, 18944, 0, 152064]),
     ("Llama-3.1-8B", [32, 4096, 32, 8, 14336, 0, 128256]),
     ("Qwen3-30B-A3B", [48, 2048, 32, 4, 768, 128, 151936]),
     ("Qwen2.5-32B", [64, 5120, 40, 8, 27648, 0, 152064]),
@@ -134,4 +136,40 @@ impl Job {
         }
         ModelShape::from_config(&config).expect("all sizes")
     }
+}
+
+/// A hundredth of the default effort.
+pub const BRIEF: SearchBudget = SearchBudget { plans: 3_000, seed: 0 };
+
+pub fn grpo(model: &'static str, on: &'static str, batch: [usize; 3], tokens: [usize; 3]) -> Job {
+    Job { program: GRPO, model, on, batch, tokens }
+}
+
+/// The forecast of the plan that the search finds, which passes the checks and leaves memory free.
+pub fn planned(job: Job) -> Forecast {
+    job.with_calls(&job.cluster(), |calls| {
+        let result = search(calls, &[], &BRIEF).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
+
+        let workload = calls.costs.workload;
+        let problems = result.placement.check(workload.graph, workload.shapes);
+        assert!(problems.iter().all(|d| d.level != rlhf_lang::diag::Level::Error), "{problems:?}");
+
+        let best = &result.best;
+        let host = result.best.host.expect("a new forecast");
+        let peak = best.peak().expect("devices").total();
+        assert!(peak as f64 <= 0.96 * best.device_memory as f64 && host.offloaded <= host.memory, "{}", best.place);
+        result.best
+    })
+}
+
+pub fn in_layout(job: Job, layout: &str) -> Forecast {
+    job.with_calls(&job.cluster(), |calls| {
+        let placement = Placement::symmetric(calls.costs.workload.graph, layout.parse().expect("a layout"));
+        Forecast::new(calls, &placement)
+    })
+}
+
+pub fn seconds(forecast: &Forecast, kind: Activity) -> f64 {
+    let spans = forecast.spans.iter().filter(|s| s.kind == kind);
+    spans.map(|s| s.end - s.start).sum()
 }
