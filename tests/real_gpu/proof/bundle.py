@@ -54,6 +54,8 @@ class Bundle:
             "RLHF_CACHE": str(self.folder / "cache"),
             "HF_HUB_OFFLINE": "1",
             "HF_HUB_DISABLE_PROGRESS_BARS": "1",
+            # transformers would otherwise download kernels for TRL.
+            "USE_HUB_KERNELS": "0",
             "RUST_BACKTRACE": "1",
             "NO_COLOR": "1",
         }

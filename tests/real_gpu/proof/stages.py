@@ -1,5 +1,6 @@
 """The stages in their order, and the command of each check."""
 
+import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -74,8 +75,12 @@ class Commands:
     def trl_job(self, name: str) -> Check:
         """The name is that of a job, with options of TRL joined to it by `+`."""
         job, _, variant = name.partition("+")
-        obstacle = None if self.bundle.trl.exists() else "the part `trl` is not unpacked"
-        if "liger" in variant and self.device != "cuda":
+        obstacle = None
+        if not self.bundle.trl.exists():
+            obstacle = "the part `trl` is not unpacked"
+        elif self.device == "cuda" and os.environ.get("RLHF_CUDA"):
+            obstacle = "TRL cannot use the stand-in GPU"
+        elif "liger" in variant:
             obstacle = self.no_gpu
         return Check(
             name,
