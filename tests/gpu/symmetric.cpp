@@ -132,7 +132,12 @@ private:
     std::mutex lock_;
     std::map<void *, Allocation> allocations_;
     // libtorch has one for the process, but the ranks of a test may be threads.
-    std::vector<symm_mem::StoreExchange> exchanges_{size_t(gpu::count()), symm_mem::StoreExchange("CUDASymmetricMemory")};
+    std::map<int, symm_mem::StoreExchange> exchanges_;
+
+    symm_mem::StoreExchange &exchange_of(int device) {
+        const std::lock_guard held(lock_);
+        return exchanges_.try_emplace(device, "CUDASymmetricMemory").first->second;
+    }
 
     Allocation *find(void *start) {
         const std::lock_guard held(lock_);
@@ -145,7 +150,7 @@ private:
         peers->own = own;
         peers->rank = group.getRank();
 
-        symm_mem::StoreExchange &exchange = exchanges_[own.device];
+        symm_mem::StoreExchange &exchange = exchange_of(own.device);
         std::set<int> devices;
         for (const Block &block : exchange.all_gather(group.getStore(), group.getRank(), group.getSize(), own)) {
             TORCH_CHECK(devices.insert(block.device).second,
