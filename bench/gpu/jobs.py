@@ -17,12 +17,16 @@ TINY_WIDTHS: Json = {
     "intermediate_size": 64,
     "moe_intermediate_size": 64,
     "num_attention_heads": 2,
-    "num_key_value_heads": 1,
+    "num_key_value_heads": 2,
+    "num_global_key_value_heads": 1,
     "head_dim": 64,
+    "global_head_dim": 128,
     "linear_num_key_heads": 1,
     "linear_num_value_heads": 2,
+    # A token takes all experts. Among so few tokens, a route that rounding changes would dominate a comparison.
     "num_experts": 8,
-    "num_local_experts": 8,
+    "num_local_experts": 4,
+    "n_routed_experts": 4,
     "vocab_size": 49_664,
 }
 

@@ -63,6 +63,9 @@ class Bench:
 
     def trl(self, name: str, options: Sequence[str]) -> Json:
         job = self.job(name)
+        if job.is_sampled and not self.steps:
+            # TRL's steps with sampling take ten seconds and more.
+            job = replace(job, steps=3)
         model = ensure_model(job, self.models)
         with scratch() as folder:
             rows = write_rows(folder / "rows.jsonl", rows_of(job, model))
