@@ -53,7 +53,7 @@ class Commands:
 
     def shape(self, shape: str) -> Check:
         command = [*self.script("shapes.py"), shape, *self.settings]
-        return Check(shape, command, {"OMP_NUM_THREADS": "2"}, quoted=r" (agrees|DIFFERS):|^\w*Error")
+        return Check(shape, command, {"OMP_NUM_THREADS": "2"}, quoted=r" (agrees|DIFFERS):|^× |^[\w.]*Error")
 
     def program(self, seed: str) -> Check:
         on_gpu = ["--real-gpu"] if self.device == "cuda" else []
@@ -114,7 +114,7 @@ class StageEntry:
 # A stage is alone if it measures time or the card's memory. So are the layouts: NCCL's kernels spin while they wait for
 # each other, and would take most of the GPU's time slices from another stage.
 SLOTS: Sequence[tuple[int, Sequence[StageEntry]]] = [
-    (50, [StageEntry("learning", Commands.learning, "from-scratch smollm2", jobs=2)]),
+    (60, [StageEntry("learning", Commands.learning, "from-scratch smollm2", jobs=2)]),
     (
         110,
         [StageEntry("layouts", Commands.layout, "tp-pp tp-bf16 tp reallocation ep cp pp zero-3 zero-2 dp", jobs=10)],
@@ -153,15 +153,15 @@ SLOTS: Sequence[tuple[int, Sequence[StageEntry]]] = [
         ],
     ),
     (110, [StageEntry("memory", Commands.fault, "memory_growth full_card")]),
-    (130, [StageEntry("jobs", Commands.job, "small grpo sft sft-16k moe")]),
-    (120, [StageEntry("long-jobs", Commands.job, "long wide")]),
-    (100, [StageEntry("8b-jobs", Commands.job, "grpo-8b sft-8b")]),
-    (170, [StageEntry("trl", Commands.trl_job, "sft+liger small+liger small+batching")]),
+    (140, [StageEntry("jobs", Commands.job, "small grpo sft sft-16k moe")]),
+    (130, [StageEntry("long-jobs", Commands.job, "long wide")]),
+    (110, [StageEntry("8b-jobs", Commands.job, "grpo-8b sft-8b")]),
+    (130, [StageEntry("trl", Commands.trl_job, "sft+liger small+batching")]),
 ]
 
 # Stages that do not fit into the twenty minutes, and run only by name.
 OPTIONAL_SLOTS: Sequence[tuple[int, Sequence[StageEntry]]] = [
     (170, [StageEntry("more-jobs", Commands.job, "dpo ppo distill deltanet oss")]),
     (120, [StageEntry("more-8b-jobs", Commands.job, "sample-8b sample-8b-2 qlora-8b")]),
-    (170, [StageEntry("more-trl", Commands.trl_job, "dpo sft-16k+liger sft-8b+liger")]),
+    (170, [StageEntry("more-trl", Commands.trl_job, "sft-8b+liger small+liger dpo+liger")]),
 ]

@@ -20,6 +20,7 @@ mod foreign_adapters;
 mod function_examples;
 mod gated_delta;
 mod gpu;
+mod gpu_bundle;
 mod gpu_drivers;
 mod gpu_placement;
 mod gpu_rewards;
