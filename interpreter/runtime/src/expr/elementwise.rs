@@ -32,7 +32,7 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
             _ => Data::Bool(compare(*op, &tensor(0)?, &tensor(1)?)?),
         },
         Op::Binary(op) => Data::Num(binary(*op, &tensor(0)?, &tensor(1)?)?),
-        Op::Clamp => Data::Num(tensor(0)?.f_clamp_tensor(Some(tensor(1)?), Some(tensor(2)?))?),
+        Op::Clamp => Data::Num(clamp(&tensor(0)?, &tensor(1)?, &tensor(2)?)?),
         Op::Select => match (&operand(1)?.data, &operand(2)?.data) {
             (Data::Bool(_), Data::Bool(_)) => Data::Bool(flags(1)?.f_where_self(&flags(0)?, &flags(2)?)?),
             (Data::Num(_) | Data::Bool(_), _) => Data::Num(tensor(1)?.f_where_self(&flags(0)?, &tensor(2)?)?),
@@ -87,6 +87,13 @@ fn binary(op: Binary, a: &Tensor, b: &Tensor) -> Result<Tensor> {
         Binary::Max => a.f_maximum(b)?,
         _ => return Err(Fault::internal("a comparison is evaluated as arithmetic")),
     })
+}
+
+/// At a bound, `x` gets the whole gradient. libtorch's own `clamp` gives it only half in newer releases. A NaN in any operand is the
+/// result.
+fn clamp(x: &Tensor, low: &Tensor, high: &Tensor) -> Result<Tensor> {
+    let raised = x.f_where_self(&x.f_ge_tensor(low)?.f_logical_or(&x.f_isnan()?)?, low)?;
+    Ok(raised.f_where_self(&raised.f_le_tensor(high)?.f_logical_or(&raised.f_isnan()?)?, high)?)
 }
 
 /// NaN compares as false with everything, in `Ne` too.

@@ -55,6 +55,24 @@ fn reductions_of_an_empty_row_are_zero() {
 }
 
 #[test]
+fn clamp_gives_its_operand_the_whole_gradient_at_a_bound_and_keeps_none() {
+    let mut build = Build::new();
+    let [x, low, high] = ["x", "low", "high"].map(|name| build.input(name, Elem::Float, &[B, G, T]));
+    let clamped = build.clamp(x, low, high);
+    let total = build.reduce(Reduce::Sum, clamped, &[B, G, T]);
+    let inputs = |x, low, high| [("x", json!([[x]])), ("low", json!([[low]])), ("high", json!([[high]]))];
+
+    let rising = inputs(json!([0.0, 1.0, 2.0, 3.0, 4.0]), json!(vec![1.0; 5]), json!(vec![3.0; 5]));
+    assert_eq!(value(&build, clamped, &rising), json!([[[1.0, 1.0, 2.0, 3.0, 3.0]]]));
+    assert_eq!(gradient(&build, total, &rising, "x"), json!([[[0.0, 1.0, 1.0, 1.0, 0.0]]]));
+    assert_eq!(gradient(&build, total, &rising, "low"), json!([[[1.0, 0.0, 0.0, 0.0, 0.0]]]));
+    assert_eq!(gradient(&build, total, &rising, "high"), json!([[[0.0, 0.0, 0.0, 0.0, 1.0]]]));
+
+    let nones = inputs(json!([null, 2.0, 2.0]), json!([1.0, null, 1.0]), json!([3.0, 3.0, null]));
+    assert_eq!(value(&build, clamped, &nones), json!([[[null, null, null]]]));
+}
+
+#[test]
 fn loss_of_a_batch_without_tokens_is_zero() {
     let mut build = Build::new();
     let x = build.input("x", Elem::Float, &[B, G, T]);
