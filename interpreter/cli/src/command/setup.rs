@@ -11,7 +11,7 @@ use crate::{output, progress, words};
 pub fn setup(args: &Setup) -> Result<u8> {
     let releases = launch::supported_releases();
     let build = match &args.cuda {
-        Some(cuda) => launch::build_for(&releases, cuda, &args.capability)?,
+        Some(cuda) => Target::Gpus(vec![gpus::described(cuda, &args.capability)?]).best_build(&releases)?,
         None if gpus::all().is_empty() => {
             output::err(&format!("{}; `--cuda VERSION` prepares for the GPUs of other machines\n", gpus::why_none()));
             Target::Cpu.best_build(&releases)?

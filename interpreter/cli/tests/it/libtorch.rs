@@ -62,7 +62,7 @@ fn libtorch_without_a_build_for_the_driver_names_the_release_to_build_against() 
         ("setup --cuda 12.8 --capability 12.0", "2.13"),
     ] {
         let output = machine.rlhf(words, &[("RLHF_RANK", &rank), SEARCH, OLD_DRIVER, OFFLINE], 1);
-        assert_contains(&output, "rlhf was built against libtorch 2.16");
+        assert_contains(&output, "rlhf was built against libtorch 2.16, whose build cu132 needs driver 580");
         assert_contains(&output, &format!("RLHF_LIBTORCH_RELEASE={release}"));
     }
 }

@@ -225,14 +225,15 @@ pub fn why_none() -> String {
     probe().failure.unwrap_or_else(|| "NVIDIA's driver is missing, or lists no GPU on this machine".into())
 }
 
-/// Names the builds of libtorch that other machines can use, the best first, from their driver's CUDA version and their
-/// compute capability.
-pub(crate) fn builds_for(cuda: &str, capability: &str) -> Result<Vec<String>> {
-    let output = script::run(SCRIPT, |command| command.args(["--builds", cuda, capability]));
-    let builds = script::answer(output).map_err(|reason| {
+/// A GPU of other machines, of which only the builds that it can use are known. They follow from its driver's CUDA version
+/// and its compute capability.
+pub fn described(cuda: &str, capability: &str) -> Result<Gpu> {
+    let output = script::run(SCRIPT, |command| command.args([cuda, capability]));
+    let answer = script::answer(output).and_then(|json| serde_json::from_str(&json).map_err(|e| e.to_string()));
+    let (builds, obstacles) = answer.map_err(|reason| {
         Error::usage(format!("no libtorch was found for CUDA {cuda} and compute capability {capability}"), reason)
     })?;
-    Ok(builds.split(' ').map(String::from).collect())
+    Ok(Gpu { builds, obstacles, ..Gpu::default() })
 }
 
 fn ask_driver() -> Probe {

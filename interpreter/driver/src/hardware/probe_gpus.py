@@ -1,8 +1,8 @@
 """Asks NVIDIA's driver for its GPUs, and names the builds of libtorch that can use them.
 
-    probe_gpus.py                             the GPUs, as JSON
-    probe_gpus.py --builds                    the builds for this machine's largest GPU, the best first
-    probe_gpus.py --builds CUDA CAPABILITY    the builds for a driver's CUDA version and a GPU, as in `12.4 9.0`
+    probe_gpus.py                    the GPUs, as JSON
+    probe_gpus.py --builds           the builds for this machine's largest GPU, the best first
+    probe_gpus.py CUDA CAPABILITY    the builds and the obstacles for a driver and a GPU such as `12.4 9.0`, as JSON
 
 rlhf, the wheel's build hooks and a clone's launcher run this file, before there is any libtorch.
 """
@@ -300,11 +300,11 @@ def main(arguments: list[str]) -> None:
         usable = [gpu for gpu in gpus if gpu.builds]
         print(*max(usable, key=lambda gpu: gpu.memory).builds if usable else [])
     else:
-        cuda, capability = (Version(*map(int, word.split("."))) for word in arguments[1:])
+        cuda, capability = (Version(*map(int, word.split("."))) for word in arguments)
         builds, obstacles = choose_builds(cuda, capability, os.uname().machine)
         if not builds:
             sys.exit("; ".join(f"{build} {why}" for build, why in obstacles.items()))
-        print(*builds)
+        print(json.dumps([builds, obstacles]))
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ pub use rank_executables::supported_releases;
 pub use ranks::{Cause, Ranks};
 pub use releases::{Build, Release, Releases};
 pub use single_rank::SingleRank;
-pub use target::{Target, build_for};
+pub use target::Target;
 
 /// The executable, libraries and settings with which ranks are spawned on this machine.
 #[derive(Clone, Debug)]

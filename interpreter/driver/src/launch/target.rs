@@ -50,25 +50,16 @@ impl Target {
             let reasons = Vec::from_iter(obstacles.iter().map(|(build, reason)| format!("{build} {reason}")));
             return Err(unusable(format!("no build of libtorch fits: {}", reasons.join("; "))));
         }
-        choose_build(releases, &common)
+
+        releases.best_build(&common).ok_or_else(|| {
+            let own = releases.default_build().name;
+            let obstacle = gpus.iter().find_map(|gpu| gpu.obstacles.get(own)).map_or("does not fit", String::as_str);
+            let rebuild = Releases::all().best_build(&common).map_or(String::new(), |build| {
+                let release = build.release.name();
+                format!("set RLHF_LIBTORCH_RELEASE={release}, and install rlhf again or run `./rlhf` in a clone\n")
+            });
+            let message = format!("rlhf was built against libtorch {releases}, whose build {own} {obstacle}");
+            Error::failed(message, format!("{rebuild}{USE_THE_CPU}"))
+        })
     }
-}
-
-/// Chooses the build for other machines, from their driver's CUDA version and their compute capability.
-pub fn build_for(releases: &Releases, cuda: &str, capability: &str) -> Result<Build> {
-    choose_build(releases, &gpus::builds_for(cuda, capability)?)
-}
-
-/// Chooses among the builds that the GPUs and their driver can use. If `releases` have none, the error names one that has.
-fn choose_build(releases: &Releases, usable: &[String]) -> Result<Build> {
-    releases.best_build(usable).ok_or_else(|| {
-        let message = format!(
-            "rlhf was built against libtorch {releases}, but the GPU and its driver need a build that this release lacks: {}",
-            usable.join(" or ")
-        );
-        let rebuild = Releases::all().best_build(usable).map(|build| {
-            format!("set RLHF_LIBTORCH_RELEASE={}, and install rlhf again or run `./rlhf` in a clone\n", build.release.name())
-        });
-        Error::failed(message, format!("{}{USE_THE_CPU}", rebuild.unwrap_or_default()))
-    })
 }
