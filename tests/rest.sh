@@ -2,7 +2,7 @@
 # nextest's filter for the tests of `./test --rest`. `./test` runs all others but the slow ones, so none is left out.
 
 # An end-to-end test takes seconds. The quick command keeps those of a training step, of stored runs and of the code's rules.
-quick_end_to_end='test(/^(grpo_step|micro_batches|scalar_step|tidy|upgrades|whole_steps)::/)'
+quick_end_to_end='test(/^(gpu_bundle|grpo_step|micro_batches|scalar_step|tidy|upgrades|whole_steps)::/)'
 
 # In the other crates, most of the time goes to modules that start ranks, simulate a GPU, or try many cases.
 rest_tests="(

@@ -26,6 +26,7 @@ shares=(
     "templates bench audit targets workflows"
     "wheel"
     "aarch64"
+    "bundle"
     "oldest-libtorch"
     "libtorch-2-13"
     "other-libtorch"

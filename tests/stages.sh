@@ -128,6 +128,13 @@ long_site() {
     RLHF_EXECUTABLE="$rlhf" PYTHONPATH=tests/combinations:setup/python "$RLHF_LONG_PYTHON" tests/report_pages.py "$target/screenshots"
 }
 
+long_bundle() {
+    tests/gpu/build "$target/tmp/gpu"
+    rm -rf "$target/bundle-parts"
+    tests/real_gpu/pack "$target/bundle-parts" core trl --built "$target/quick"
+    RLHF_CUDA="$target/tmp/gpu" tests/real_gpu/rehearse "$target/bundle-parts"
+}
+
 long_wheel() {
     tests/wheel
     tests/image "$target"/wheel/*.whl

@@ -25,7 +25,7 @@ fn minor(version: &str) -> &str {
 fn libtorch_operators_that_older_releases_lack_are_not_called() {
     let header = read(HEADER);
     let operators =
-        header.lines().filter_map(|line| line.strip_prefix("ABSENT(")?.strip_suffix(')')?.split(' ').last());
+        header.lines().filter_map(|line| line.strip_prefix("ABSENT(")?.strip_suffix(')')?.split(' ').next_back());
     // tch writes a leading underscore as `internal_`, and may put `f_` before a name and an overload's name after it.
     let names = Vec::from_iter(
         operators.map(|name| name.strip_prefix('_').map_or(name.into(), |rest| format!("internal_{rest}"))),
