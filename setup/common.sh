@@ -57,9 +57,12 @@ progress() { # log
     if [ -t 2 ]; then printf '\r\033[K' >&2; fi
 }
 
+# cargo finds .cargo/config.toml by the working directory. It cleans no `--target-dir` that it has not created itself.
+cargo_in_checkout() { (cd "$root" && CARGO_TARGET_DIR="$target" cargo "$@"); }
+
 # Runs cargo with its progress bar, each state of which becomes a line.
 cargo_with_progress() { # arguments…
-    CARGO_TERM_COLOR=never CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=120 cargo "$@" 2>&1 | {
+    CARGO_TERM_COLOR=never CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=120 cargo_in_checkout "$@" 2>&1 | {
         while IFS= read -r -d $'\r' text || [ -n "$text" ]; do printf '%s\n' "${text%$'\n'}"; done
     }
 }
@@ -152,14 +155,19 @@ has_packages() { # small | whole
 
 # Sets LIBTORCH, installing no more than this machine needs to train.
 ensure_libtorch() {
-    local python=python3 option='' found
+    local python option='' found
     if has_packages small; then
         python="$venv/bin/python"
     elif find_python; then
         # `./test` needs torch in .venv, and a libtorch in another folder would have the C++ compiled again.
         python="$base_python" option=--or-packages
-    elif [ -z "$user_libtorch" ] && ! python3 -c "$can_download_libtorch" 2>/dev/null; then
-        # Colab's and Kaggle's Python cannot make .venv, since it lacks ensurepip, but it can download.
+    elif python3 -c "$can_download_libtorch" 2>/dev/null; then
+        # This Python cannot make .venv: its version has no wheels, or it lacks ensurepip, as on Colab and Kaggle.
+        python=python3
+    elif [ -n "$user_libtorch" ]; then
+        link_libtorch "$user_libtorch"
+        return
+    else
         require python
     fi
 
@@ -174,7 +182,8 @@ ensure_libtorch() {
 
 # Prints the folder of a release of libtorch in rlhf's cache. Each version has its own.
 download_libtorch() { # release, small | whole
-    python3 -I "$root/setup/find_libtorch.py" --download "$1" "$2"
+    require python
+    "$base_python" -I "$root/setup/find_libtorch.py" --download "$1" "$2"
 }
 
 # Sets LIBTORCH. cargo notices another folder there, but not a PyTorch that was replaced in its folder.
@@ -185,7 +194,7 @@ link_libtorch() { # folder
 
     if [ -f "$linked" ]; then
         require cargo
-        cargo clean --quiet --profile quick --manifest-path "$root/Cargo.toml" --target-dir "$target" --package torch-sys
+        cargo_in_checkout clean --quiet --profile quick --package torch-sys
         rm -f "$target/.quick-rlhf-rank"
     fi
     mkdir -p "$target"
@@ -343,7 +352,7 @@ use_libtorch() {
 
 # With the features of the whole workspace, as tests have them: for one package all its dependencies would be built again.
 build_example() { # name
-    cargo build --profile quick --quiet --manifest-path "$root/Cargo.toml" --target-dir "$target" --workspace --example "$1"
+    cargo_in_checkout build --profile quick --quiet --workspace --example "$1"
 }
 
 # Sets RLHF_SMOLLM2 to the model that tests and measurements read, downloading it first where it is not in the cache.
@@ -387,8 +396,7 @@ build() { # stamp
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"
-    if ! step "building $what" build \
-        cargo_with_progress build --profile quick --manifest-path "$root/Cargo.toml" --target-dir "$target" "${flags[@]}"; then
+    if ! step "building $what" build cargo_with_progress build --profile quick "${flags[@]}"; then
         rm -f "$stamp.$$" "$plain.$$"
         exit 1
     fi

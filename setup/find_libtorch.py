@@ -46,29 +46,46 @@ RELEASE_BY_NAME = {release.name: release for release in RELEASES}
 SUPPORTED = f"rlhf builds against libtorch {RELEASES[-1].name} to {RELEASES[0].name}"
 
 
-def find_libtorch(*, or_packages: bool = False) -> str:
-    if named := os.environ.get("LIBTORCH"):
-        if release_of(os.environ.get("LIBTORCH_INCLUDE") or named) not in RELEASE_BY_NAME:
-            sys.exit(f"{SUPPORTED}, and LIBTORCH={named} has the headers of none of them; unset it to use rlhf's own")
-        return named
+def find_libtorch() -> str:
+    releases = acceptable_releases(usable_builds())
+    return existing_libtorch(releases) or download(releases[0], "small")
 
-    gpu_builds = last_line([sys.executable, "-I", str(DRIVER / "hardware/probe_gpus.py"), "--builds"]).split()
-    releases = acceptable_releases(gpu_builds)
-    for folder in installed_torches():
-        if release_of(folder) in [release.name for release in releases]:
-            return folder
 
-    release = releases[0]
-    if or_packages and release == RELEASES[0]:
-        return "whole" if release.builds[0] in gpu_builds else "small"
-    return download(release, "small")
+def find_libtorch_or_packages() -> str:
+    builds = usable_builds()
+    releases = acceptable_releases(builds)
+    if folder := existing_libtorch(releases):
+        return folder
+    if releases[0] != RELEASES[0]:
+        return download(releases[0], "small")
+    return "whole" if releases[0].builds[0] in builds else "small"
+
+
+def usable_builds() -> list[str]:
+    """The builds that this machine's GPU can use; none without a GPU."""
+    return last_line([sys.executable, "-I", str(DRIVER / "hardware/probe_gpus.py"), "--builds"]).split()
 
 
 def acceptable_releases(gpu_builds: list[str]) -> list[Release]:
     """The releases that may be linked, the newest first."""
     if name := os.environ.get("RLHF_LIBTORCH_RELEASE"):
-        return [RELEASE_BY_NAME.get(name) or sys.exit(f"{SUPPORTED}, and RLHF_LIBTORCH_RELEASE={name} is none of them")]
+        return [release_named(name, "RLHF_LIBTORCH_RELEASE=")]
     return [release for release in RELEASES if set(release.builds) & set(gpu_builds)] or RELEASES
+
+
+def release_named(name: str, origin: str = "") -> Release:
+    return RELEASE_BY_NAME.get(name) or sys.exit(f"{SUPPORTED}, and {origin}{name} is none of them")
+
+
+def existing_libtorch(releases: list[Release]) -> str | None:
+    """LIBTORCH, or else the first installed PyTorch of one of these releases."""
+    if named := os.environ.get("LIBTORCH"):
+        if release_of(os.environ.get("LIBTORCH_INCLUDE") or named) not in RELEASE_BY_NAME:
+            sys.exit(f"{SUPPORTED}, and LIBTORCH={named} has the headers of none of them; unset it to use rlhf's own")
+        return named
+
+    names = [release.name for release in releases]
+    return next((folder for folder in installed_torches() if release_of(folder) in names), None)
 
 
 def release_of(folder: str) -> str | None:
@@ -113,6 +130,8 @@ def download(release: Release, packages: str) -> str:
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["--download", name, packages]:
-            print(download(RELEASE_BY_NAME[name], packages))
-        case options:
-            print(find_libtorch(or_packages=options == ["--or-packages"]))
+            print(download(release_named(name), packages))
+        case ["--or-packages"]:
+            print(find_libtorch_or_packages())
+        case _:
+            print(find_libtorch())
