@@ -137,5 +137,5 @@ long_bundle() {
 
 long_wheel() {
     tests/wheel
-    tests/image "$target"/wheel/*.whl
+    tests/image
 }
