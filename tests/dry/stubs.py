@@ -51,7 +51,7 @@ LOOKED_UP = (
 # Functions that queue no work, take no device memory and give no answer that matters.
 HARMLESS = re.compile(
     r"""__cuda(Register|Unregister|InitModule).* | cuda(GetLast|PeekAtLast)Error | cu(da)?ThreadExchangeStreamCaptureMode
-    | cu(da)?(EventQuery|Stream(Destroy|Query)).* | cuInit | cuDevicePrimaryCtxRelease.*
+    | cu(da)?(EventQuery|Stream(Destroy|Query)).* | cuInit | cuDevicePrimaryCtxRelease.* | cuLogs.*Callback
     | cuMem(Map|Unmap|SetAccess|HostRegister.*|HostUnregister) | cuTensorMapEncodeTiled
     | cublas(Set|Destroy).* | cublasLt.*(Create|Destroy|SetAttribute)
     | ncclGroupEnd | ncclComm(Abort|Destroy|Finalize) | nvml.*""",

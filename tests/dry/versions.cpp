@@ -20,7 +20,7 @@ extern "C" {
 size_t cublasLtGetVersion() { return CUBLAS_VERSION; }
 size_t cudnnGetVersion() { return CUDNN_VERSION; }
 // No header says which CUDA cuDNN was built with.
-size_t cudnnGetCudartVersion() { return 13020; }
+size_t cudnnGetCudartVersion() { return 13050; }
 
 int cudnnGetProperty(libraryPropertyType part, int *value) {
     return answer(value, part == MAJOR_VERSION ? CUDNN_MAJOR : part == MINOR_VERSION ? CUDNN_MINOR : CUDNN_PATCHLEVEL);

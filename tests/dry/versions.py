@@ -18,11 +18,13 @@ def main() -> None:
     cudnn = ctypes.CDLL(str(torch.parent / "nvidia/cudnn/lib/libcudnn.so.9"))
     nvshmem = ctypes.CDLL(str(torch.parent / "nvidia/nvshmem/lib/libnvshmem_host.so.3"))
     major, minor, _ = release(torch, "nvidia-cuda-runtime")
-    cuda = [1000 * major + 10 * minor]
+    # The mocks are the oldest driver that runs this wheel.
+    driver = [1000 * major]
     nccl = [code(torch, "nvidia-nccl-cu13")]
 
     # The mock's answer and the wheel's, by function.
     answers = {
+        "cudaRuntimeGetVersion": (outputs(card, "cudaRuntimeGetVersion"), [1000 * major + 10 * minor]),
         "cublasLtGetVersion": (card.cublasLtGetVersion(), code(torch, "nvidia-cublas")),
         "cudnnGetVersion": (card.cudnnGetVersion(), code(torch, "nvidia-cudnn-cu13")),
         "cudnnGetCudartVersion": (card.cudnnGetCudartVersion(), cudnn.cudnnGetCudartVersion()),
@@ -35,15 +37,10 @@ def main() -> None:
             outputs(each, "nvshmem_info_get_version", count=2) for each in (card, nvshmem)
         ),
     }
-    for name in (
-        "cudaRuntimeGetVersion",
-        "cudaDriverGetVersion",
-        "cuDriverGetVersion",
-        "nvmlSystemGetCudaDriverVersion_v2",
-    ):
-        answers[name] = (outputs(card, name), cuda)
+    for name in ("cudaDriverGetVersion", "cuDriverGetVersion", "nvmlSystemGetCudaDriverVersion_v2"):
+        answers[name] = (outputs(card, name), driver)
     for library, name, version in (
-        ("libcuda.so.1", "cuDriverGetVersion", cuda),
+        ("libcuda.so.1", "cuDriverGetVersion", driver),
         ("libnccl.so.2", "ncclGetVersion", nccl),
     ):
         answers[f"the stand-in's {name}"] = (outputs(ctypes.CDLL(str(stand_in / library)), name), version)
