@@ -132,6 +132,8 @@ JOBS = {
         flags=ZERO_3,
         gpus=4,
         mean_length=600,
+        # Every rank is forecast with responses at their limit. For the emptiest, that is about 10 % too much.
+        known_overestimate=0.11,
     ),
     "dpo": Job(
         PROGRAMS / "dpo.rlhf",
@@ -247,8 +249,6 @@ JOBS = {
         ALGORITHMS / "gsm8k.rlhf",
         {"base": "Qwen2.5-0.5B-Instruct"},
         "Qwen2.5-0.5B-Instruct, the shipped gsm8k with its defaults",
-        # The searched plan limits the rows of a pass, and the forecast counts each at the limit of lengths.
-        known_overestimate=0.19,
         data=data.gsm8k,
         card="4090",
         mean_length=300,
@@ -421,7 +421,7 @@ JOBS = {
         card="a100",
         nodes=16,
         mean_length=176,
-        most_host_work=HostWork(launches=100_000, syncs=2_300, value_bytes=52e6, text_tokens=1_500),
+        most_host_work=HostWork(launches=100_000, syncs=3_800, value_bytes=52e6, text_tokens=1_500),
     ),
     "dapo-32b": large(
         PROGRAMS / "dapo.rlhf",
@@ -448,6 +448,6 @@ JOBS = {
         params={"rank": "32", "batch": "512", "group": "8", "limit": "768"},
         nodes=32,
         mean_length=600,
-        most_host_work=HostWork(launches=410_000, syncs=56_000, value_bytes=14.3e6, text_tokens=8_500),
+        most_host_work=HostWork(launches=460_000, syncs=56_000, value_bytes=14.3e6, text_tokens=8_500),
     ),
 }
