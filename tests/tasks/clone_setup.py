@@ -118,6 +118,7 @@ class Libtorch(unittest.TestCase):
         for name, value in [("RLHF_LIBTORCH_RELEASE", "2.99"), ("LIBTORCH", str(self.clone / "users/torch"))]:
             self.environment[name] = value
             refusal = self.call("ensure_libtorch")
+            del self.environment[name]
             self.assertEqual(refusal.returncode, 1)
             self.assertIn(f"rlhf builds against libtorch 2.11 to 2.16, and {name}={value}", refusal.stderr)
 
